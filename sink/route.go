@@ -15,6 +15,7 @@ const TestChannelName = "test"
 //	[test:]PROVIDER[:TARGET][/PATH]
 //
 //	email/example.org              RouteSharedProvider   the path is the recipient's domain
+//	email/example.org/files        RouteSharedProvider   for emails with attachments by URL
 //	whatsapp/+49/TEMPLATE          RouteSharedProvider   the path is the country and the template
 //	sms                            RouteSharedProvider   an HTTP provider
 //	sms:ACCOUNT                    RouteOwnAccount

@@ -42,6 +42,7 @@ func (c Config) WithDerivedFields() Config {
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
 	c.Delivery.Slots = files.DeliveryConnections
+	c.Delivery.DownloadSlots = files.Downloads
 	c.Delivery.CacheBytes = int(budget.DeliveryCache)
 	c.Delivery.ShutdownGrace = c.HTTP.ShutdownTimeout / 4
 	return c

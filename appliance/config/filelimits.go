@@ -23,6 +23,11 @@ const (
 	// reservedForDeliveries is the part of reservedFileDescriptors that deliveries may use. They
 	// also get a fifth of the descriptors that nothing else needs.
 	reservedForDeliveries = 512
+	// A download of attachments needs a socket and a file. reservedFileDescriptors has room for
+	// reservedDownloads, and further ones get up to an eighth of the deliveries' descriptors.
+	descriptorsPerDownload = 2
+	reservedDownloads      = 96
+	downloadFileDivisor    = 8
 	// Idempotency keys get a twentieth of the remaining descriptors, but at most an eighth of the
 	// remaining mappings. Without the embedded store, they also get what connections leave over.
 	keyTableFileDivisor, keyTableMappingDivisor = 20, 8
@@ -35,6 +40,7 @@ const (
 type FileBudget struct {
 	ClientConnections   int
 	DeliveryConnections int // connections to webhook receivers and providers
+	Downloads           int // emails whose attachments are being downloaded or wait on disk
 	BadgerTables        int // the embedded store's table files
 	KeyTables           int // the WAL's table files for idempotency keys
 }
@@ -72,8 +78,13 @@ func (c Config) divideFileLimit(fileLimit int) (b FileBudget, err error) {
 	}
 
 	spareFiles, memory := fileLimit-neededFiles, c.MemoryBudget()
-	b.DeliveryConnections = min(reservedForDeliveries+spareFiles/5, memory.DeliveryConnections)
-	spareFiles -= max(b.DeliveryConnections-reservedForDeliveries, 0)
+	deliveryFiles := reservedForDeliveries + spareFiles/5
+	furtherDownloads := deliveryFiles / downloadFileDivisor / descriptorsPerDownload
+	b.Downloads = min(reservedDownloads+furtherDownloads, memory.Downloads)
+	downloadFiles := descriptorsPerDownload * max(b.Downloads-reservedDownloads, 0)
+
+	b.DeliveryConnections = min(deliveryFiles-downloadFiles, memory.DeliveryConnections)
+	spareFiles -= max(b.DeliveryConnections+downloadFiles-reservedForDeliveries, 0)
 
 	spareMappings := badgerfile.MaxMapCount() - neededMappings
 	b.KeyTables = min(spareFiles/keyTableFileDivisor, spareMappings/keyTableMappingDivisor,

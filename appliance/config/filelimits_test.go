@@ -20,7 +20,8 @@ func TestIdempotencyKeysStayWithinOpenFileLimit(t *testing.T) {
 			}
 			tableSize := wal.TableFileSize(int64(c.MemoryBudget().MemTable))
 			used := int(int64(c.Buffer.MaxDiskBytes)/tableSize) + files.KeyTables +
-				min(files.ClientConnections, c.HTTP.MaxConnections) + files.DeliveryConnections
+				min(files.ClientConnections, c.HTTP.MaxConnections) + files.DeliveryConnections +
+				2*files.Downloads
 			if c.UsesEmbeddedStore() {
 				used += files.BadgerTables
 			}

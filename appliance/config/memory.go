@@ -66,6 +66,9 @@ type MemoryBudget struct {
 	// DeliveryConnections is the maximum number of connections to webhook receivers and providers,
 	// and of delivery requests in flight.
 	DeliveryConnections int
+	// Downloads is the maximum number of emails whose attachments are being downloaded or wait on
+	// disk.
+	Downloads int
 }
 
 const (
@@ -74,6 +77,8 @@ const (
 	minRequestBodiesBudget = 64 * MiB
 	// maxDeliveryConnections stays below the 28,000 ephemeral ports that Linux has by default.
 	maxDeliveryConnections = 16384
+	// maxDownloads lets one account download 81 files at once; see dispatch.downloadPool.
+	maxDownloads = 512
 )
 
 // MemoryBudget returns the memory budgets, which are derived from the settings memory.limit and
@@ -89,6 +94,7 @@ func (c Config) MemoryBudget() MemoryBudget {
 		ConnectionMemory:    limit / 2,
 		MaxConnections:      int(limit / 2 / wire.MinConnBytes),
 		DeliveryConnections: int(min(limit/6/dispatch.BytesPerSlot, maxDeliveryConnections)),
+		Downloads:           int(min(limit/16/dispatch.BytesPerSlot, maxDownloads)),
 	}
 }
 

@@ -50,7 +50,7 @@ func (c candidate) withPriority(p message.Priority) candidate {
 func (c candidate) withCached(q *deliverySubqueue) candidate {
 	c.Subqueue, c.route, c.destination, c.cached = q.Subqueue, q.destination.route, q.destination, q
 	c.service, _ = c.dispatcher.cfg.Policy.ResolveBreakerService(c.route)
-	c.isFreeRetry = q.freeRetryCount() > 0
+	c.isFreeRetry = q.isNextFreeRetry()
 	return c
 }
 
@@ -79,7 +79,7 @@ func (d *Dispatcher) lookUpCandidateLocked(
 		for _, q := range c.destination.subqueues {
 			if q.Priority == key.Priority && q.IsRetry == key.IsRetry &&
 				(q.Queue == key.Queue || key.Queue == unknownQueue) {
-				c.cached, c.isFreeRetry = q, q.freeRetryCount() > 0
+				c.cached, c.isFreeRetry = q, q.isNextFreeRetry()
 			}
 		}
 	}

@@ -300,6 +300,12 @@ var gates = []gate{
 		},
 	},
 	{
+		reason: sink.HoldReasonInQueue, effect: skipTurn, passes: noMessages,
+		cause: "The attachments of this message, or of earlier ones, are being downloaded, or " +
+			"wait for disk space or memory.",
+		isClosed: func(c candidate) bool { return c.cached != nil && c.cached.isWaitingForFiles() },
+	},
+	{
 		reason: sink.HoldReasonInQueue, effect: stopNode, passes: criticalIfExpedited,
 		cause: "This node's CPUs are busy with earlier attempts.",
 		isClosed: func(c candidate) bool {

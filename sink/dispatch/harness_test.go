@@ -178,6 +178,7 @@ func (h *harness) Configure(s dispatch.Settings) { h.Dispatcher.Configure(withDe
 func withDefaults(s dispatch.Settings) dispatch.Settings {
 	s.BaseDelay, s.MaxDelay = cmp.Or(s.BaseDelay, time.Second), cmp.Or(s.MaxDelay, 4*time.Hour)
 	s.Slots = cmp.Or(s.Slots, 4096)
+	s.DownloadSlots = cmp.Or(s.DownloadSlots, 512)
 	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second),
 		cmp.Or(s.ShutdownGrace, 10*time.Second)
 	s.UnknownOutcomePolicy, s.CacheBytes = cmp.Or(s.UnknownOutcomePolicy, dispatch.RetryOnUnknownOutcome),

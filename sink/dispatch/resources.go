@@ -12,6 +12,7 @@ type resources struct {
 	accounts      map[string]*accountUsage // the accounts that have subqueues in a cache
 	slots         slotPool
 	criticalSlots slotPool // see slotClassCritical
+	downloadPools [numDownloadClasses]downloadPool
 	cacheBudget   cacheBudget
 	idleEndpoints idleEndpoints
 	scan          subqueueScan
@@ -60,6 +61,9 @@ func (r *resources) newAccountUsage() *accountUsage {
 func (r *resources) configure(s *Settings) {
 	r.criticalSlots.size = s.Slots / criticalSlotsDivisor
 	r.slots.size = s.Slots - r.criticalSlots.size
+	r.downloadPools[downloadClassOrdinary].slots.size = s.DownloadSlots / 2
+	r.downloadPools[downloadClassCritical].slots.size = s.DownloadSlots / 4
+	r.downloadPools[downloadClassRetry].slots.size = s.DownloadSlots / 4
 	r.cacheBudget.maxBytes = s.CacheBytes / 2
 	r.cacheBudget.maxSubqueues = max(s.CacheBytes*3/8/subqueueOverheadBytes, 1)
 	r.idleEndpoints.capacity = s.CacheBytes / 8 / idleEndpointBytes

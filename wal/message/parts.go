@@ -1,6 +1,8 @@
 package message
 
 import (
+	"slices"
+
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 )
@@ -79,6 +81,12 @@ type Attachment struct {
 	Content     []byte `json:"content,omitempty"`      // base64-encoded in JSON
 	URL         string `json:"url,omitempty"`
 	ContentID   string `json:"content_id,omitempty"` // for cid: references in the HTML
+}
+
+// HasAttachmentURLs reports whether files must be downloaded before m can be sent.
+func (m *Message) HasAttachmentURLs() bool {
+	hasURL := func(a Attachment) bool { return a.URL != "" }
+	return m.Parts != nil && slices.ContainsFunc(m.Parts.Attachments, hasURL)
 }
 
 // IsEmpty reports whether no field of p is set.

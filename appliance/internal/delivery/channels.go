@@ -134,8 +134,8 @@ func (rt *Router) newChannelForProvider(
 		tokenTransport := dialer.NewTransport(pool)
 		tokenTransport.DisableKeepAlives = true
 		return email.New(email.Config{Settings: provider.Email, Resolver: resolver, OAuthTokenTransport: tokenTransport,
-			Provider: name, Router: rt,
-			FetchAttachment: s.Webhook.Fetch}) //nolint:forbidigo // runs inside a delivery attempt
+			Provider: name, Router: rt, Spool: rt.cfg.Spool,
+			FetchAttachment: s.Webhook.FetchAttachment}) //nolint:forbidigo // the dispatcher starts it
 	case message.ChannelHTTP:
 		dialer.CheckAddr = s.Config.Webhook.NewSSRFCheck(provider.HTTP.AllowCIDRs)
 		if len(provider.HTTP.AllowCIDRs) > 0 {

@@ -148,7 +148,7 @@ func (rt *Router) Destination(m *message.Message) string {
 			destination += webhook.ResendDestinationSuffix
 		}
 	case message.ChannelEmail:
-		destination = email.DestinationFor(rt.providerFor(m), m.To)
+		destination = email.DestinationFor(rt.providerFor(m), m)
 	case message.ChannelWhatsApp, message.ChannelHTTP, message.ChannelSMS:
 		// Treat the whole HTTP provider as one destination. Email and WhatsApp split their
 		// recipients into groups that can fail independently, such as domains or countries. No such

@@ -12,6 +12,7 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/sink"
+	"forebay/sink/channel/email"
 	"forebay/sink/channel/webhook"
 	"forebay/sink/outbound"
 	"forebay/wal/message"
@@ -26,6 +27,7 @@ type RouterConfig struct {
 	Settings config.Source
 	Notifier *Notifier
 	Pauses   EndpointPauses
+	Spool    *email.Spool
 	Logger   *slog.Logger
 
 	// IsDevMode makes capture stand in for any provider that is not configured.

@@ -9,6 +9,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/drain"
 	"forebay/wal"
+	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
 
@@ -80,6 +81,15 @@ func MeasureSignals(
 		"%d of %d connections have a request in progress", busyConns, maxConnections)
 
 	return r
+}
+
+// SpareDiskBytes returns how many bytes can be written to the file system of dir before
+// SignalFreeDisk leaves LevelNormal, which is a level before any message is rejected. The result is
+// negative if that has already happened.
+func SpareDiskBytes(dir string, l *wal.Log) (int64, error) {
+	free, err := badgerfile.FreeBytes(dir)
+	needed := float64(l.Limits().MinFreeDiskBytes) / defaultThresholds.Elevated
+	return free - int64(needed), err
 }
 
 // describeKeys returns a clause about the idempotency keys that count toward the WAL's size, and

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"html"
+	"io"
 	"maps"
 	"net/http"
 	"net/mail"
@@ -42,9 +43,10 @@ type Config struct {
 	Resolver  *outbound.Resolver // if nil, the channel creates its own resolver
 	// For OAuth token requests; nil means http.DefaultTransport.
 	OAuthTokenTransport http.RoundTripper
-	// FetchAttachment downloads an attachment of at most maxBytes. If the download fails, the
-	// returned error becomes the outcome of the delivery attempt.
-	FetchAttachment func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
+	// FetchAttachment downloads an attachment, and writes at most maxBytes to w. If the download
+	// fails, the returned error becomes the outcome of the delivery attempt.
+	FetchAttachment func(ctx context.Context, w io.Writer, a *message.Attachment, maxBytes int64) error
+	Spool           *Spool // holds the downloads
 	Provider        string // the provider's name
 	Router          Router
 }
@@ -70,7 +72,6 @@ type Channel struct {
 	timeouts          smtpTimeouts
 	// Closes the idle connections after idleConnTimeout without a send.
 	idleTimer *time.Timer
-	fetcher   *attachmentFetcher
 
 	mu        sync.Mutex    // guards the following fields
 	idleConns []*connection // ordered from least to most recently used
@@ -93,22 +94,20 @@ func New(cfg Config) (*Channel, error) {
 		cfg.TLS = TLSImplicit
 	}
 	cfg.Resolver = cmp.Or(cfg.Resolver, &outbound.Resolver{})
-	channel := &Channel{config: cfg, from: from, fetcher: newAttachmentFetcher(cfg.FetchAttachment),
-		timeouts:    defaultTimeouts,
+	channel := &Channel{config: cfg, from: from, timeouts: defaultTimeouts,
 		tokenSource: tokenSource{OAuth: cfg.OAuth, transport: cfg.OAuthTokenTransport, lock: make(chan struct{}, 1)}}
 	channel.idleTimer = time.AfterFunc(idleConnTimeout, channel.closeIdleConns)
 	return channel, nil
 }
 
-// Close closes the idle connections and cancels attachment downloads. A Send that is in flight
-// closes its own connection when it finishes.
+// Close closes the idle connections. A Send that is in flight closes its own connection when it
+// finishes, and downloads continue.
 func (c *Channel) Close() error {
 	c.idleTimer.Stop()
 	c.mu.Lock()
 	c.closed = true
 	c.mu.Unlock()
 	c.closeIdleConns()
-	c.fetcher.close()
 	return nil
 }
 
@@ -150,8 +149,7 @@ func (c *Channel) releaseConn(conn *connection, reusable bool) {
 	}
 }
 
-// Send makes one delivery attempt, reusing an idle connection if there is one. If the message's
-// attachments are still being downloaded, Send returns an error with sink.OutcomeNotAttempted.
+// Send makes one delivery attempt, reusing an idle connection if there is one.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to, needsSMTPUTF8, problem := parseRecipients(&d.Record.Message)
 	if problem != "" {
@@ -163,8 +161,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, err
 	}
 
-	r, release, err := c.fetcher.resolveAttachments(ctx, d.Record)
-	defer release()
+	r, err := withDownloadedContent(d)
 	if err != nil {
 		return sink.SendResult{}, err
 	}
@@ -365,8 +362,13 @@ func parseQueueID(response string) string {
 func (c *Channel) Validate(*message.Message) *message.Failure { return nil }
 
 // DestinationFor returns an email's message.Record.Destination, which has the form
-// PROVIDER/DOMAIN. DOMAIN is the recipient's domain in lowercase.
-func DestinationFor(provider, to string) string {
-	_, domain, _ := strings.Cut(to, "@")
-	return provider + "/" + strings.ToLower(domain[strings.LastIndexByte(domain, '@')+1:])
+// PROVIDER/DOMAIN. DOMAIN is the recipient's domain in lowercase. Emails with attachments by URL
+// have the suffix "/files", so that no other email waits behind their downloads.
+func DestinationFor(provider string, m *message.Message) string {
+	_, domain, _ := strings.Cut(m.To, "@")
+	destination := provider + "/" + strings.ToLower(domain[strings.LastIndexByte(domain, '@')+1:])
+	if m.HasAttachmentURLs() {
+		destination += "/files"
+	}
+	return destination
 }

@@ -21,8 +21,8 @@
 // Each SMTP step has its own timeout of several minutes: see smtpTimeouts. The provider's circuit
 // breaker detects a hanging relay sooner.
 //
-// Attachments may be given as URLs. They are downloaded in the background, so that a slow server
-// does not delay other emails: see fetcher.go.
+// Attachments may be given as URLs. The dispatcher has them downloaded into the Spool before an
+// attempt, so that a slow server holds no connection to the relay: see download.go.
 //
 // Bounces and complaints are read from an IMAP mailbox (mailbox.go, report.go) or posted by the
 // provider (ses.go, mailgun.go, postmark.go, resend.go, sendgrid.go). All of this input is

@@ -16,8 +16,7 @@ import (
 
 // TestSlowAttachmentsDoNotDelayOtherAccounts has ten accounts send emails whose attachments must be
 // downloaded from an unresponsive server. An eleventh account sends emails with and without
-// attachments. Its emails may wait until one of the stalled emails releases a delivery slot, but no
-// longer.
+// attachments. Its emails must not wait.
 func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -67,9 +66,8 @@ func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 		appliancetest.Eventually(t, 10*time.Second, "ten attachment downloads have started", func() bool {
 			return slowRequests.Load() >= 10
 		})
-		// Allow 301 ms of extra latency: an email keeps its delivery slot for 300 ms while it waits
-		// for its attachments, and the test polls every millisecond.
-		if latencyAfter := maxLatency(); latencyAfter > latencyBefore+301*time.Millisecond {
+		// The test polls every millisecond.
+		if latencyAfter := maxLatency(); latencyAfter > latencyBefore+time.Millisecond {
 			t.Errorf("maximum latency is %v with slow attachments, and %v without", latencyAfter, latencyBefore)
 		}
 	})
