@@ -58,11 +58,12 @@ type arrivalScenario struct {
 	streams           []arrivalStream
 	cluster           bool // three nodes share the load
 	databaseRoundTrip time.Duration
-	embedded          bool     // the embedded store replaces PostgreSQL
-	certDir           string   // from generateServerCert; if set, the public API uses TLS
-	instant           bool     // receivers and providers are local, and respond without delay
-	relay             bool     // newRelay replaces Forebay
-	settings          []string // environment variables for the nodes
+	embedded          bool           // the embedded store replaces PostgreSQL
+	certDir           string         // from generateServerCert; if set, the public API uses TLS
+	instant           bool           // receivers and providers are local, and respond without delay
+	relay             bool           // newRelay replaces Forebay
+	settings          []string       // environment variables for the nodes
+	attachment        attachmentKind // of each email
 }
 
 func arrivalScenarios() []arrivalScenario {
@@ -111,6 +112,7 @@ func BenchmarkArrival(b *testing.B) {
 			}
 		})
 	}
+	b.Run("invoices", benchmarkInvoices)
 	b.Run("capacity", benchmarkCapacity)
 }
 
@@ -241,6 +243,7 @@ func (s arrivalScenario) measure(b *testing.B) *arrivalResult {
 	for _, stream := range s.streams {
 		run := newStreamRun(stream, duration, s.instant)
 		run.startRemoteHosts(b, ca, providers)
+		run.attachments = s.attachment.prepare(b, ca)
 		runs = append(runs, run)
 	}
 	urls, pids := s.startServers(b, ca, providers, runs)
@@ -349,7 +352,8 @@ type streamRun struct {
 	service      remoteService
 	endpointURLs map[string]string // by account; empty if the accounts have providers
 	apiKeys      []string
-	critical     bool // the messages have that priority
+	critical     bool   // the messages have that priority
+	attachments  string // that field of each email, with a leading comma; may be empty
 	notAccepted  uint64
 
 	mu        sync.Mutex  // guards the fields below
@@ -432,7 +436,8 @@ func (r *streamRun) loadConfig(urls []string) loadtest.Config {
 			body = strings.Replace(events[rand.N(len(events))], `"eur"`, `"`+mark+`"`, 1)
 		case "email":
 			body = fmt.Sprintf(
-				`{"channel":"email","to":"u%d@example.org","subject":"Receipt","body":%q}`, i, mark)
+				`{"channel":"email","to":"u%d@example.org","subject":"Receipt","body":%q%s}`,
+				i, mark, r.attachments)
 		default:
 			body = fmt.Sprintf(`{"channel":%q,"to":"+491511%07d","body":%q}`,
 				r.stream.channel, i, mark)

@@ -88,6 +88,7 @@ type remoteService struct {
 	// isUnauthorized selects the HTTP requests that get 401. It may be nil.
 	isUnauthorized func(*http.Request) bool
 	errorRate      float64 // the fraction of HTTP requests that get 500, chosen at random
+	file           []byte  // if not nil, the response to every HTTP request
 }
 
 // respondLater reports the arrival of body, and then waits for the response time or until ctx is
@@ -113,6 +114,9 @@ func (s *remoteService) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusUnauthorized)
 	} else if rand.Float64() < s.errorRate {
 		w.WriteHeader(http.StatusInternalServerError)
+	} else if s.file != nil {
+		time.Sleep(s.responseTime.draw())
+		w.Write(s.file)
 	} else if body, err := s.respondLater(r.Context(), r.Body); err == nil {
 		id := fmt.Sprintf("wamid.%016x", rand.Uint64())
 		w.Header().Set("Content-Type", "application/json")
