@@ -299,6 +299,14 @@ func (a *AccessControl) CurrentAccountID(name message.AccountName) message.Accou
 	return readState(a.state, func(m *fsm) message.AccountID { return m.Accounts.CurrentAccountID(name) })
 }
 
+// IsAccountDeleted reports whether an account has been deleted. It returns false for an account
+// that this node has not learned of yet.
+func (a *AccessControl) IsAccountDeleted(id message.AccountID) bool {
+	m, unlock := a.state.lockForRead()
+	defer unlock()
+	return m.Accounts.DeletedAccountSecrets.Get(id) != nil
+}
+
 // AccountAndPlan returns an account and its effective plan in constant time. The caller must not
 // modify the plan. The plan is nil if the account does not exist.
 func (a *AccessControl) AccountAndPlan(id string) (account.Account, *account.Plan) {

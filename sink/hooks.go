@@ -28,6 +28,9 @@ type Router interface {
 	// IsProviderDown reports whether r's provider is known to be down or stopped, and no fallback
 	// provider can take r. Like NewCallback, it runs inside a transaction.
 	IsProviderDown(r *message.Record) bool
+	// IsAccountDeleted reports whether an account is known to have been deleted. Like NewCallback,
+	// it runs inside a transaction.
+	IsAccountDeleted(account string) bool
 }
 
 // DeliveryListener learns when a store has deliveries (messages to be sent). The dispatcher
@@ -129,6 +132,21 @@ func (h *StoreHooks) fanOutEvent(event *message.Record) []message.Record {
 		d.State = InitialStoredState(d, event.StoredAt)
 	}
 	return deliveries
+}
+
+// MergeReport is like message.Record.MergeReport, but a retryable failure ends the message of a
+// deleted account. Its retry would go to the default provider, and so have another sender.
+//
+// If the result is pending and r is not, the store must apply the suppression list to it.
+func (h *StoreHooks) MergeReport(r *message.Record, report message.State) message.State {
+	merged := r.MergeReport(report, time.Now())
+	isRequeued := merged.Status.IsPending() && !r.Status.IsPending()
+	if !isRequeued || h.Router == nil || !h.Router.IsAccountDeleted(r.Account) {
+		return merged
+	}
+
+	report.Status = message.Undelivered
+	return r.MergeReport(report, time.Now())
 }
 
 // minRedeliveryDelay is the minimum delay before a message is sent again. It applies when a

@@ -48,6 +48,9 @@ type Store interface {
 	//
 	// A report may name a provider ID that the store does not have yet. Such a report is kept for
 	// at least UnmatchedReportRetention, and is merged when Queue.RecordChanges stores that ID.
+	//
+	// The report of a retryable failure queues a sent message again, unless the suppression list
+	// blocks it or its account has been deleted; see StoreHooks.MergeReport.
 	ApplyReports(ctx context.Context, reports []message.Report) error
 
 	// AddUniqueCallbacks stores and queues those callbacks that their messages do not have yet. It
@@ -69,8 +72,9 @@ type Store interface {
 	// must belong to the same account. If the list would exceed the limit, the error is
 	// message.ErrSuppressionListFull.
 	//
-	// Two other operations use the lists. Insert checks new messages against them. Recording a
-	// message's final status can add an entry (see message.Record.SuppressionForFailure).
+	// Other operations use the lists too. Insert checks new messages against them, and ApplyReports
+	// those that it queues again. Recording a message's final status can add an entry (see
+	// message.Record.SuppressionForFailure).
 	//
 	// Scheduled messages are checked only when they become due (Queue.MarkDueDeliveriesReady),
 	// because an entry may be removed before then.

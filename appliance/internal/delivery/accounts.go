@@ -72,3 +72,8 @@ func (rt *Router) IsAccountSuspended(accountID string) bool {
 	acct, _ := rt.cfg.Cluster.Access.AccountAndPlan(accountID)
 	return acct.Suspended
 }
+
+// IsAccountDeleted implements sink.Router.
+func (rt *Router) IsAccountDeleted(accountID string) bool {
+	return rt.cfg.Cluster.Access.IsAccountDeleted(message.AccountID(accountID))
+}

@@ -246,7 +246,9 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange
 				dueAt = s.cfg.Now().Node.Add(c.RetryDelay)
 			}
 			if state.Status.IsPending() && !merged.Status.IsPending() {
-				dueAt = w.requeueSentMessage(&r, state)
+				if state, dueAt, err = w.requeueSentMessage(&r, state); err != nil {
+					return err
+				}
 			}
 			if r.needsDelivery() {
 				r.newDestination = c.Record.Destination

@@ -21,7 +21,7 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 				continue
 			}
 			r, err := s.findMessageForReport(ctx, w, &reports[i])
-			mergedState := r.MergeReport(reports[i].ToPartialState(), time.Now())
+			mergedState := s.cfg.Hooks.MergeReport(&r.Record, reports[i].ToPartialState())
 			mustWait := errors.Is(err, sink.ErrNotFound) ||
 				(err == nil && reports[i].MustWaitUntilSent(r.State))
 			if mustWait || (err == nil && reports[i].MustBeMergedAgain(r.State)) {
@@ -72,12 +72,14 @@ func (w *writer) addUniqueCallbacks(
 
 func (s *Store) setReportedState(
 	ctx context.Context, w *writer, r *record, state message.State,
-) error {
+) (err error) {
 	wasPending, dueAt := r.Status.IsPending(), r.dueAt
 	if state.Status.IsPending() && !wasPending {
-		dueAt = w.requeueSentMessage(r, state)
+		if state, dueAt, err = w.requeueSentMessage(r, state); err != nil {
+			return err
+		}
 	}
-	err := w.setState(ctx, r, state, dueAt)
+	err = w.setState(ctx, r, state, dueAt)
 	isNewlySent := wasPending && state.Status == message.Sent
 	if err != nil || !isNewlySent || !state.LastAttemptWasAccepted() {
 		return err
@@ -184,7 +186,7 @@ func (s *Store) mergeUnmatchedReports(
 	for key, data := range s.scanVerifiedValues(ctx, w.snapshot.txn, prefix, nil) {
 		// Decoding cannot fail, because the checksum of data has already been verified.
 		earlyReport, _ := message.DecodeState(data)
-		next.State = next.MergeReport(earlyReport, time.Now())
+		next.State = s.cfg.Hooks.MergeReport(&next, earlyReport)
 		reportKeys = append(reportKeys, bytes.Clone(key))
 	}
 	return next.State, reportKeys

@@ -433,10 +433,16 @@ func (w *writer) setStateInCurrentTxn(
 }
 
 // requeueSentMessage puts a sent message back into the delivery queue, because its provider has
-// reported a temporary failure. It returns the time at which the next attempt is due.
-func (w *writer) requeueSentMessage(r *record, state message.State) message.NodeInstant {
+// reported a temporary failure. It returns the arguments for setState. If the suppression list
+// blocks the message by now, it is suppressed instead.
+func (w *writer) requeueSentMessage(
+	r *record, state message.State,
+) (_ message.State, dueAt message.NodeInstant, _ error) {
 	requeued, now := r.Record, w.store.cfg.Now().Node
 	requeued.State = state
+	if err := w.markIfSuppressed(&requeued); err != nil || !requeued.Status.IsPending() {
+		return requeued.State, 0, err
+	}
 	requeued = w.store.cfg.Hooks.PrepareRedelivery(requeued)
 
 	// If the report came before the attempt was recorded, the message has never left the queue.
@@ -449,7 +455,7 @@ func (w *writer) requeueSentMessage(r *record, state message.State) message.Node
 	}
 
 	w.sideEffects.AddDelivery(&requeued, localQueue)
-	return now.Add(requeued.RemainingDelay())
+	return requeued.State, now.Add(requeued.RemainingDelay()), nil
 }
 
 // applySideEffects handles the consequences of r's change from oldState to its current state. It

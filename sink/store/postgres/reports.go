@@ -182,19 +182,33 @@ func (tx *transaction) mergeReports(
 	ctx context.Context, storedReports []deliveryReportRow, records []message.Record,
 ) (err error) {
 	var mergedRowIDs []int64
-	var changes []sink.DeliveryChange
-	for _, m := range records {
-		mergedRecord := m
+	var requeued []*message.Record
+	mergedRecords := slices.Clone(records)
+	for i := range records {
+		m, merged := &records[i], &mergedRecords[i]
 		for _, r := range storedReports { // findReports returns the earliest report first
-			if r.refersTo(&m) && !r.MustWaitUntilSent(mergedRecord.State) {
-				mergedRecord.State = mergedRecord.MergeReport(r.ToPartialState(), time.Now())
-				if !r.MustBeMergedAgain(mergedRecord.State) {
+			if r.refersTo(m) && !r.MustWaitUntilSent(merged.State) {
+				merged.State = tx.Hooks.MergeReport(merged, r.ToPartialState())
+				if !r.MustBeMergedAgain(merged.State) {
 					mergedRowIDs = append(mergedRowIDs, r.rowID)
 				}
 			}
 		}
-		if !mergedRecord.State.Equivalent(&m.State) {
-			changes = append(changes, newDeliveryChange(m, mergedRecord.State, keepDueTime))
+		if merged.Status.IsPending() && !m.Status.IsPending() {
+			requeued = append(requeued, merged)
+		}
+	}
+
+	// An entry that was added while a message was sent has left no mark on it.
+	requeuedAt := func(i int) *message.Record { return requeued[i] }
+	if err = markSuppressedMessages(ctx, tx.Conn, len(requeued), requeuedAt); err != nil {
+		return err
+	}
+
+	var changes []sink.DeliveryChange
+	for i, merged := range mergedRecords {
+		if !merged.State.Equivalent(&records[i].State) {
+			changes = append(changes, newDeliveryChange(records[i], merged.State, keepDueTime))
 		}
 	}
 	if _, err = tx.applyStateChanges(ctx, changes); err != nil || len(mergedRowIDs) == 0 {

@@ -127,11 +127,15 @@ func suppressionArrays(entries []message.Suppression) []any {
 
 // pendingByRecipientSQL finds the pending messages for pairs of account and recipient. OFFSET 0
 // keeps the planner from choosing an index other than the recipient index.
+//
+// It also finds the sent messages that a report can queue again, so that they are locked. Otherwise
+// mergeReports could miss an entry whose transaction in turn misses the message.
 const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id
 	FROM unnest($1::text[], $2::text[]) AS wanted (account, address)
-	CROSS JOIN LATERAL (SELECT id, status FROM messages m WHERE recipient IS NOT NULL
+	CROSS JOIN LATERAL (SELECT id, status, channel FROM messages m WHERE recipient IS NOT NULL
 		AND lower(left(recipient, 200)) = wanted.address AND m.account = wanted.account OFFSET 0) found
-	WHERE status IN ('accepted', 'scheduled', 'queued', 'sending')`
+	WHERE status IN ('accepted', 'scheduled', 'queued', 'sending')
+		OR (status = 'sent' AND channel = 'whatsapp')`
 
 // suppressionKeys returns the value of the column suppression_keys: the normalized recipients that
 // pendingByRecipientSQL cannot find. That query finds only the first recipient, and only if the

@@ -1,6 +1,7 @@
 package sinktest
 
 import (
+	"strings"
 	"time"
 
 	"forebay/sink"
@@ -13,6 +14,14 @@ type Router struct {
 	CallbackOf    func(*message.Record) *message.Record
 	DestinationOf func(*message.Message) string
 	IsDownFor     func(*message.Record) bool
+}
+
+// deletedAccountPrefix starts the IDs of the accounts that a Router reports as deleted.
+const deletedAccountPrefix = "deleted-"
+
+// IsAccountDeleted implements sink.Router.
+func (Router) IsAccountDeleted(account string) bool {
+	return strings.HasPrefix(account, deletedAccountPrefix)
 }
 
 // IsProviderDown implements sink.Router.

@@ -81,6 +81,8 @@ func RunQueueSuite(
 			{"suppressions", q.testSuppressions},
 			{"suppression of any recipient", q.testSuppressionOfAnyRecipient},
 			{"suppression of any spelling", q.testSuppressionOfAnySpelling},
+			{"report does not revive a stopped message", q.testReportDoesNotReviveStoppedMessage},
+			{"suppression while a message is queued again", q.testSuppressionWhileMessageIsQueuedAgain},
 			{"full suppression list", q.testFullSuppressionList},
 			{"queue model", q.testQueueModel},
 		})

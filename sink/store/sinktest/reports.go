@@ -262,3 +262,81 @@ func (s *storeSuite) testPriceOfDeliveryIsKept(t *testing.T) {
 		}
 	}
 }
+
+// newSentWhatsApp inserts a message, and returns it with the state that its attempt will record,
+// together with the report of a temporary failure.
+func (q *queueSuite) newSentWhatsApp(t *testing.T, account string) (message.Record, message.Report) {
+	r := q.newNode().acceptMessage(whatsAppMessage(account))
+	r.Destination, r.CallbackURL = "whatsapp", "https://example.org/callbacks"
+	q.insert(t, r)
+	r.State = sentState("wamid " + r.ID.String())
+	return r, message.Report{Channel: r.Channel, ID: r.ID, ProviderID: r.ProviderID,
+		Status: message.Queued, At: recentTimePlusMillis(30),
+		Failure: &message.Failure{Code: "channel_unavailable", Retryable: true, ChannelCode: "131000"}}
+}
+
+// testReportDoesNotReviveStoppedMessage runs these steps in various orders: the attempt's outcome
+// (O), the report "sent" (s), the report of a temporary failure (f), and an unsubscribe (U).
+func (q *queueSuite) testReportDoesNotReviveStoppedMessage(t *testing.T) {
+	for _, c := range []struct {
+		steps, accountPrefix string
+		want                 message.Status
+	}{
+		{"Of", "", message.Queued},
+		{"OUf", "", message.Suppressed},
+		{"OUffs", "", message.Suppressed},
+		{"sUfO", "", message.Suppressed},
+		{"Of", deletedAccountPrefix, message.Undelivered},
+		{"Offs", deletedAccountPrefix, message.Undelivered},
+		{"fO", deletedAccountPrefix, message.Undelivered},
+	} {
+		account := c.accountPrefix + q.newAccount()
+		r, failure := q.newSentWhatsApp(t, account)
+		sent := failure
+		sent.Status, sent.Failure, sent.At = message.Sent, nil, r.SentAt
+		for _, step := range c.steps {
+			switch step {
+			case 'O':
+				q.updateStates(t, r)
+			case 's':
+				q.applyReports(t, sent)
+			case 'f':
+				q.applyReports(t, failure)
+			case 'U':
+				q.setSuppression(t, account, r.To, message.ReasonUnsubscribe)
+			}
+		}
+
+		got := q.get(t, account, r.ID)
+		checkEqual(t, "status of "+account+" after "+c.steps, got.Status, c.want)
+		q.checkFindDelivery(t, r.ID, c.want.IsPending())
+		if c.want == message.Undelivered {
+			checkEqual(t, "error", got.Error, failure.Failure)
+		}
+	}
+}
+
+// testSuppressionWhileMessageIsQueuedAgain lets each of the two transactions start while the other
+// one is about to commit. The message must not slip between them.
+func (q *queueSuite) testSuppressionWhileMessageIsQueuedAgain(t *testing.T) {
+	for _, isReportedFirst := range []bool{true, false} {
+		account := q.newAccount()
+		r, failure := q.newSentWhatsApp(t, account)
+		q.updateStates(t, r)
+		q.newSentWhatsApp(t, account) // its callback lets runInNextTx interrupt the suppression
+
+		first := func() { q.setSuppression(t, account, r.To, message.ReasonManual) }
+		second := func() { q.applyReports(t, failure) }
+		if isReportedFirst {
+			first, second = second, first
+		}
+		var overlapping sync.WaitGroup
+		q.hooks.runInNextTx(func() {
+			overlapping.Go(second)
+			time.Sleep(50 * time.Millisecond)
+		})
+		first()
+		overlapping.Wait()
+		checkEqual(t, "status", q.get(t, account, r.ID).Status, message.Suppressed)
+	}
+}

@@ -112,6 +112,14 @@ func postWhatsAppUpdates(n *appliancetest.Node, field string, updates ...string)
 	return status
 }
 
+func postWhatsAppStatus(n *appliancetest.Node, update string) (status int) {
+	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",
+		"value":{"metadata":{"phone_number_id":"7"},"statuses":[` + update + `]}}]}]}`
+	status, _ = n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", body,
+		"X-Hub-Signature-256", fakes.HubSignature(acceptance.ReplySecret, []byte(body)))
+	return status
+}
+
 func (f *replyFixture) postWhatsApp(wantStatus int, messages ...string) {
 	f.t.Helper()
 	if status := postWhatsAppUpdates(f.Node, "messages", messages...); status != wantStatus {

@@ -2,6 +2,7 @@ package channels
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -237,5 +238,49 @@ func TestReportedErrorOfUnknownCauseIsPermanentWhileOthersArrive(t *testing.T) {
 		if got := fmt.Sprint(n.GetMessage(id).Status, " ", meta.TimesAccepted(id)); got != "undelivered 3" {
 			t.Errorf("got status and requests %q, want undelivered after 3", got)
 		}
+	})
+}
+
+// The account sends from its own provider. The operator's default provider must not take over.
+func TestReportedErrorDoesNotReviveStoppedMessage(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		defaultProvider := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
+		f := startReplyFixture(t, append(options, acceptance.WithWhatsApp(t, defaultProvider))...)
+		check := func(when string, stop func(to string), person int, wantStatus, wantChannelCode string) {
+			to := acceptance.PhoneNumber(person)
+			id, wamid := f.sendWhatsApp(f.bob, to)
+			_, tag := f.graphAPI.lastMessage()
+			stop(to)
+
+			report := acceptance.TenantRequest{ProviderID: wamid, Reference: tag}.WhatsAppStatus("failed", 131000)
+			if status := postWhatsAppStatus(f.Node, report); status != http.StatusOK {
+				t.Fatalf("%s: Meta got %d", when, status)
+			}
+			time.Sleep(time.Minute)
+
+			m, err := admin.Call[struct {
+				Status string          `json:"status"`
+				Error  message.Failure `json:"error"`
+			}](t.Context(), f.Admin.Client, "GET /messages/"+id, nil)
+			must(t, "show the message", err)
+			if m.Status != wantStatus || m.Error.ChannelCode != wantChannelCode {
+				t.Errorf("%s: got %+v, want %s", when, m, wantStatus)
+			}
+			lastID, _ := f.graphAPI.lastMessage()
+			wasRetried := lastID != wamid || defaultProvider.TimesAccepted(id) > 0
+			if wasRetried != (wantStatus == "sent") {
+				t.Errorf("%s: got retried = %v", when, wasRetried)
+			}
+		}
+
+		check("without a stop", func(string) {}, 1, "sent", "")
+		check("after an unsubscribe", func(to string) {
+			f.bob.Request(http.MethodPut, "/v1/suppressions/"+to, `{"reason":"unsubscribe"}`)
+		}, 2, "suppressed", "")
+		check("after the deletion", func(string) {
+			must(t, "delete the account", f.Admin.DeleteAccount(t.Context(), "bob", "send"))
+		}, 3, "undelivered", "131000")
 	})
 }

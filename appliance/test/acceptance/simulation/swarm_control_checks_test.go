@@ -208,8 +208,7 @@ func (c *checker) checkSuppressedAreNotSent() {
 			for _, name := range suppressionSettings {
 				entry := setting{name, r.message.account.name, address}
 				if c.mayBe(entry, on, period{end: r.start}) && blocks(name, r.message, isCritical) {
-					holds := !c.mustBe(entry, on, view) || c.excuse(retriedAfterReport, c.hasTemporaryReport(r.id))
-					c.expect(holds, r.message,
+					c.expect(!c.mustBe(entry, on, view), r.message,
 						"%s went to %s at %s, despite the entry %q", r.id, address, clock(r.start), name)
 				}
 			}
@@ -458,17 +457,20 @@ func (c *checker) checkDeletion() {
 		}
 	}
 
+	knownAt := c.latestEffect(period{deletion.start, deletion.end.Add(propagationDelay)})
 	for _, r := range c.swarm.requests {
 		if r.message.account.name == deletion.account && c.swarm.plan.deletionPolicy == "cancel" {
-			holds := !r.start.After(deletion.end) || c.excuse(retriedAfterReport, c.hasTemporaryReport(r.id))
+			// Such a report can come after the cancellation, and before its node knows of the deletion.
+			wasRequeued := c.hasTemporaryReportBy(r.id, knownAt)
+			holds := !r.start.After(deletion.end) || c.excuse(retriedAfterReport, wasRequeued)
 			c.expect(holds, r.message, "%s was sent after its account was deleted", r.id)
 		}
 	}
 }
 
-func (c *checker) hasTemporaryReport(id string) bool {
+func (c *checker) hasTemporaryReportBy(id string, t time.Time) bool {
 	return slices.ContainsFunc(c.swarm.reports, func(r deliveryReport) bool {
-		return r.messageID == id && r.status == reportTemporary
+		return r.messageID == id && r.status == reportTemporary && !r.start.After(t)
 	})
 }
 

@@ -429,9 +429,9 @@ var (
 		"The store keeps no time of a START. In doubt, the person stays opted out.",
 	}
 	retriedAfterReport = &exception{
-		"WhatsApp's temporary failure is retried after a cancellation or a suppression",
+		"WhatsApp's temporary failure is retried after a cancellation",
 		promise{campaignsPage, "for it later, Forebay still retries it."},
-		"The message was `sent` at that time, and neither leaves a mark on such a message.",
+		"The message was `sent` at that time, and a cancellation leaves no mark on such a message.",
 	}
 )
 
