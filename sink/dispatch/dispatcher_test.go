@@ -133,3 +133,34 @@ func checkEveryMessageArrivesOnce(t *testing.T, rng *rand.Rand) {
 	}
 	t.Logf("%d messages of %d accounts to %d endpoints: %v", total, accounts, endpoints, time.Since(start))
 }
+
+func TestMessageIsFoundByRecipientUntilItsOutcomeIsRecorded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(2 * time.Second)
+			return nil
+		}}
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(channel)})
+		defer h.stop()
+		r := newEmail("a", "a.example", 1)
+		check := func(when string, want int) {
+			t.Helper()
+			if got := len(h.CachedMessagesTo(r.To)); got != want {
+				t.Errorf("%s: found %d messages, want %d", when, got, want)
+			}
+		}
+
+		queue.insert(true, r, newEmail("a", "b.example", 2))
+		time.Sleep(time.Second)
+		check("during the attempt", 1)
+
+		queue.setDown(true)
+		time.Sleep(2 * time.Second)
+		check("after the attempt", 1)
+
+		queue.setDown(false)
+		time.Sleep(time.Minute)
+		check("after the outcome was recorded", 0)
+	})
+}

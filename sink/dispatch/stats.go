@@ -165,6 +165,19 @@ func (d *Dispatcher) UnrecordedOutcomeCount() int {
 	return d.unrecordedOutcomeCount
 }
 
+// CachedMessagesTo returns the envelopes of the live messages in memory whose To is address. They
+// include each message that this process has attempted and whose outcome is not in the store yet.
+func (d *Dispatcher) CachedMessagesTo(address string) (envelopes []message.Record) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, entry := range d.resources.entries {
+		if entry.Delivery != nil && entry.Record.To == address && !entry.Record.Test {
+			envelopes = append(envelopes, entry.Record.Envelope())
+		}
+	}
+	return envelopes
+}
+
 // InFlightIDs returns the IDs of the messages that match q and are being sent now. In the store,
 // these messages normally still have the status queued.
 func (d *Dispatcher) InFlightIDs(q *message.Query) (ids []message.ID) {

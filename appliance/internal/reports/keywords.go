@@ -273,31 +273,56 @@ func (h *Handler) applyKeyword(ctx context.Context, k keyword) error {
 // findSenders returns the accounts that may have sent to a phone number through a provider. After
 // an error, it returns those that it has found.
 //
-// No index finds a message that does not name its provider. One page of the newest messages is
-// searched for such messages, and each counts if its account can use the provider. That search comes
-// first, so that a message whose outcome is recorded meanwhile is found by one of the two.
+// A message that does not name its provider counts if its account can use the provider. The search
+// for those comes first, so that a message whose outcome is recorded meanwhile is found by one of
+// the two.
 func (h *Handler) findSenders(ctx context.Context, sender keywordSender) ([]string, error) {
 	provider, phoneNumber := sender.provider, sender.phoneNumber
-	var newest []message.Record
-	var listErr error
-	for _, channel := range []message.Channel{message.ChannelSMS, message.ChannelHTTP} {
-		page, err := h.cfg.Store.List(ctx, message.Query{Account: sender.owner, To: phoneNumber,
-			Channel: channel, Mode: message.LiveOnly, OmitContent: true, Limit: 1000})
-		newest, listErr = append(newest, page.Records...), cmp.Or(listErr, err)
-	}
+	recent, listErr := h.findRecentMessages(ctx, sender)
 	accounts, err := h.cfg.Store.ListSenders(ctx, provider, phoneNumber)
-	if sender.owner != "" {
-		accounts = slices.DeleteFunc(accounts, func(a string) bool { return a != sender.owner })
-	}
-	for i := range newest {
-		r := &newest[i]
+	for i := range recent {
+		r := &recent[i]
 		if r.CurrentProvider == "" && mayHaveArrived(&r.State) &&
 			h.cfg.Channels.CanSendThrough(r.Account, provider) {
 			accounts = append(accounts, r.Account)
 		}
 	}
+
+	if sender.owner != "" {
+		accounts = slices.DeleteFunc(accounts, func(a string) bool { return a != sender.owner })
+	}
 	slices.Sort(accounts)
 	return slices.Compact(accounts), errors.Join(listErr, err)
+}
+
+// findRecentMessages returns the newest SMS to a person, and those that this node is sending. After
+// an error, it returns those that it has found.
+//
+// It reads only one page. The embedded store has no index of recipients, so reading all pages would
+// scan the whole store for each STOP. A campaign is sent oldest first, however, and the page may end
+// long before the messages in flight. The dispatcher has those until their outcomes are recorded.
+func (h *Handler) findRecentMessages(
+	ctx context.Context, sender keywordSender,
+) (recent []message.Record, firstErr error) {
+	isIncomplete := false
+	for _, channel := range []message.Channel{message.ChannelSMS, message.ChannelHTTP} {
+		page, err := h.cfg.Store.List(ctx, message.Query{Account: sender.owner,
+			To: sender.phoneNumber, Channel: channel, Mode: message.LiveOnly, OmitContent: true,
+			Limit: 1000})
+		recent = append(recent, page.Records...)
+		firstErr = cmp.Or(firstErr, err)
+		isIncomplete = isIncomplete || !page.Next.IsZero()
+	}
+	if !isIncomplete {
+		return recent, firstErr
+	}
+
+	for _, r := range h.cfg.Dispatcher.CachedMessagesTo(sender.phoneNumber) {
+		if r.Channel.Transport() == message.ChannelHTTP {
+			recent = append(recent, r)
+		}
+	}
+	return recent, firstErr
 }
 
 // mayHaveArrived reports whether a person may have received a message that names no provider.

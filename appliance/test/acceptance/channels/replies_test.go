@@ -564,6 +564,39 @@ func TestStopCountsBeforeTheFirstSMSHasAnOutcome(t *testing.T) {
 	}
 }
 
+// A page of the store's list ends early at a time limit, or when it is full. Only the latter can
+// happen on virtual time, so another account fills the page with reminders.
+func TestEarlyStopCountsBehindManyNewerMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("enterprise")})
+		must(t, "raise the limits", err)
+		scheduledSMS := func(delay time.Duration) map[string]any {
+			return map[string]any{"channel": "sms", "to": acceptance.Patient, "body": "Hello",
+				"send_at": time.Now().Add(delay)}
+		}
+		f.isVendorSlow.Store(true)
+		f.bob.MustSubmit(scheduledSMS(time.Minute))
+		time.Sleep(time.Second)
+		reminder, err := json.Marshal(scheduledSMS(time.Hour))
+		must(t, "encode a reminder", err)
+		status, text := f.Request(http.MethodPost, "/v1/messages/batch",
+			strings.Repeat(string(reminder)+"\n", 1000), "Content-Type", "application/x-ndjson")
+		if status != http.StatusOK || strings.Contains(text, `"error"`) {
+			t.Fatalf("submit the reminders: got %d %.300s", status, text)
+		}
+
+		appliancetest.Eventually(t, 2*time.Minute, "Twilio has the SMS",
+			func() bool { return f.reportPath.Load() != nil })
+		f.replyBySMS("twilio", "SM1", "STOP")
+		if !isSuppressed(f.bob, acceptance.Patient) || isSuppressed(f.Node, acceptance.Patient) {
+			t.Error("the STOP must apply to bob, and only to bob")
+		}
+	})
+}
+
 func TestReportCountsAlthoughAStopSuppressedTheSMSInFlight(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
