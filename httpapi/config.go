@@ -176,6 +176,7 @@ type MessageService interface {
 	BeginResend() (end func())
 	// GetRecordForResend returns one of the account's messages with its content, for resending. It
 	// returns ErrNotResendable if the message is still pending or its content has been deleted.
+	// The To of a reply is the account's current callback URL, if it has one.
 	GetRecordForResend(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// ResendHistories returns one history for each of the given records, which belong to account. A
 	// history covers the record's whole message.ResendGroup (an original message and all its

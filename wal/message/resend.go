@@ -2,6 +2,8 @@ package message
 
 import (
 	"cmp"
+	"fmt"
+	"hash/crc32"
 	"slices"
 	"strings"
 	"time"
@@ -104,6 +106,9 @@ func (m *Message) SetResendIdempotencyKey(source ID, h *ResendHistory, isForced 
 	}
 	if m.Test {
 		prefix += "test "
+	}
+	if m.IsReply() { // source may already have a copy in another group, for an earlier callback URL
+		prefix += fmt.Sprintf("%08x ", crc32.ChecksumIEEE([]byte(m.To)))
 	}
 	m.IdempotencyKey, m.Fingerprint = prefix+predecessor.String(), Fingerprint(predecessor)
 }

@@ -25,6 +25,14 @@ func (t *Tracker) GetRecordForResend(
 	if err == nil && (r.Status.IsPending() || !hasText || !r.Channel.Valid()) {
 		err = httpapi.ErrNotResendable
 	}
+
+	// A reply exists nowhere else, so it must be able to reach a corrected URL. Changing the record
+	// instead of its copy also makes the resend history that of the new URL.
+	if r.IsReply() {
+		acct, _ := t.cfg.Cluster.Access.AccountAndPlan(r.Account)
+		platform, _ := t.cfg.Cluster.Access.PlatformOf(message.AccountID(r.Account))
+		r.To = cmp.Or(acct.CallbackRecipient(platform), r.To)
+	}
 	return r, err
 }
 

@@ -20,15 +20,18 @@ import (
 	"forebay/appliance/internal/cluster"
 	"forebay/appliance/internal/delivery"
 	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/tracking"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"
+	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/sink/channel/gateway"
+	"forebay/wal/message"
 )
 
 // replyFixture has the accounts "acme" and "bob", which share the providers "wa", "twilio" and
@@ -724,6 +727,69 @@ func TestReplyNeedsACallbackURL(t *testing.T) {
 		f.postWhatsApp(200, whatsAppText("in.3", "Now", ""), whatsAppText("in.4", "Quoting again", "wamid.1"))
 		f.checkReplies("message", "Quoting")
 		f.checkReplies("acme", "Now", "Quoting again")
+	})
+}
+
+func TestResentReplyGoesToCurrentCallbackURL(t *testing.T) {
+	testenv.SkipIfShort(t)
+	t.Parallel()
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := startReplyFixture(t, options...)
+		setURL := func(url string) {
+			_, err := f.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: &url})
+			must(t, "set the callback URL", err)
+		}
+		// cancelWaiting ends the only reply that waits, between two of its attempts.
+		cancelWaiting := func() message.ID {
+			t.Helper()
+			time.Sleep(time.Minute)
+			page, err := admin.Call[httpapi.Page[struct {
+				ID message.ID `json:"id"`
+			}]](t.Context(), f.Admin.Client, "GET /messages?type=reply.received&status=queued", nil)
+			if err != nil || len(page.Data) != 1 {
+				t.Fatalf("got the waiting replies %v, %v; want one", page.Data, err)
+			}
+			_, err = f.Admin.CancelMessage(t.Context(), page.Data[0].ID.String())
+			must(t, "cancel the reply", err)
+			return page.Data[0].ID
+		}
+		resend := func(want int, ids ...message.ID) {
+			t.Helper()
+			resp, err := f.Admin.ResendMessages(t.Context(), tracking.ResendRequest{IDs: ids})
+			if err != nil || resp.ResentCount != want {
+				t.Fatalf("got %+v, %v; want %d resent", resp, err, want)
+			}
+		}
+
+		f.receiver.FailNext("/wrong", 1e6)
+		setURL(f.receiver.URL + "/wrong")
+		f.replyBySMS("twilio", "SM1", "Hello")
+		original := cancelWaiting()
+		resend(1, original) // too early
+		earlyCopy := cancelWaiting()
+
+		setURL(f.receiver.URL + "/corrected")
+		resend(1, original, earlyCopy)
+		f.checkReplies("corrected", "Hello")
+		resend(0, original)
+		resend(0, earlyCopy)
+
+		setURL(f.receiver.URL + "/moved")
+		resendAsAccount := func() {
+			status, text := f.Request(http.MethodPost, "/v1/messages/"+original.String()+"/resend", "")
+			if status != http.StatusAccepted {
+				t.Fatalf("the account's resend got %d %s", status, text)
+			}
+		}
+		resendAsAccount()
+		f.checkReplies("moved", "Hello")
+
+		setURL("")
+		f.receiver.FailNext("/wrong", 0)
+		resendAsAccount()
+		time.Sleep(time.Hour)
+		f.checkReplies("wrong", "Hello")
+		f.checkReplies("corrected", "Hello")
 	})
 }
 
