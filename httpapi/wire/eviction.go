@@ -49,8 +49,8 @@ func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
 			continue
 		}
 		if closed := candidate.conn.closeIfStillIdle(candidate.status); closed {
-			// The connection's own goroutine removes it later, but its room is needed now.
-			s.setCharge(candidate.conn, 0)
+			// Its room is needed now, but net/http may hold on to it for another half second.
+			s.removeConn(candidate.conn)
 			s.cfg.OnEvict()
 			return true
 		}

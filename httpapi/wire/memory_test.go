@@ -92,6 +92,22 @@ func TestOldestConnectionsAreEvictedAtTheMemoryLimit(t *testing.T) {
 	})
 }
 
+// net/http waits for half a second before it closes a connection with a large unread body.
+func TestEvictedConnectionIsNoLongerCounted(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		const limit = 4
+		s, addr := serveSimulated(t, nil, limit*MinConnBytes)
+		for range 5 * limit {
+			_, _ = io.WriteString(sim.Dial(t, addr), "POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 900000\r\n\r\nx")
+			time.Sleep(time.Millisecond)
+		}
+		if open, busy := s.OpenConns(), s.BusyConnCount(); open != limit || busy != 0 {
+			t.Errorf("got %d open and %d busy connections, want %d and 0", open, busy, limit)
+		}
+		time.Sleep(time.Second)
+	})
+}
+
 func TestBusyConnectionsKeepTheirMemory(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s, addr := serveSimulated(t, nil, MinConnBytes)
