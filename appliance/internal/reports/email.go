@@ -17,6 +17,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
 	"forebay/sink/channel/email"
 	"forebay/sink/retry"
 	"forebay/wal/message"
@@ -45,6 +46,8 @@ func (h *Handler) receiveEmailReport(
 		return problem.New(problem.Unavailable,
 			"Amazon SNS could not be reached to verify the report.").WithRetryAfter(5 * time.Second)
 	}
+	wire.ProtectFromEviction(ctx)
+
 	// The operator configured the source of these reports, so the reports are trusted for the
 	// messages of every account.
 	return h.applyEmailReports(ctx, source, reports, func(string) bool { return true },

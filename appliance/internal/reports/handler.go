@@ -6,6 +6,9 @@
 // the account's plan, apart from its messages. A request over a limit gets a status after which its
 // provider retries. An opt-out takes effect whatever the plan's limits, even in a suspension.
 //
+// An authenticated request keeps its connection at the connection limit, because many providers do
+// not repeat it. The requests that accounts can invent do so only within a share of that limit.
+//
 //	handler.go        the Handler; WhatsApp reports; giving up on reports that never arrive
 //	whatsapp_apps.go  finding the Meta app that signed a report
 //	http.go           reports and replies of HTTP providers
@@ -126,6 +129,7 @@ type Handler struct {
 	emailLookupSlots  fairshare.Pool // see maxConcurrentEmailLookups
 	keywordSlots      fairshare.Pool // see maxConcurrentOwnKeywords
 	accountHookMemory fairshare.Pool // in bytes; see reserveHookMemory
+	reportConns       fairshare.Pool // see protectAccountReport
 	messageHookCounts messageHookCounts
 	waitingReports    waitingReports
 	// mailboxErrors maps a provider's name to the error from the last poll of the provider's bounce
@@ -164,6 +168,7 @@ func newUnconfiguredHandler(cfg Config) *Handler {
 func (h *Handler) Configure(c config.Config) {
 	connections := min(c.HTTP.MaxConnections, c.WithDerivedFields().HTTP.ConnectionCapacity)
 	h.accountHookMemory.SetSize(int64(connections) * wire.MinConnBytes / accountHookMemoryDivisor)
+	h.reportConns.SetSize(int64(connections) / accountHookMemoryDivisor)
 	// Reports for channels.whatsapp are accepted even if that channel is currently disabled.
 	byName := map[string]config.Provider{
 		"whatsapp": {Section: "channels.whatsapp", WhatsApp: c.Channels.WhatsApp}}
@@ -201,6 +206,7 @@ func (h *Handler) ReceiveReport(ctx context.Context, channel string, header http
 			"X-Hub-Signature-256 is missing or matches no WhatsApp provider's app_secret_file"))
 		return problem.New(problem.Forbidden, "The signature does not match the request body.")
 	}
+	wire.ProtectFromEviction(ctx)
 
 	sign, err := h.cfg.Channels.MessageSigner()
 	if err != nil {

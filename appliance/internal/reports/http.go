@@ -25,6 +25,7 @@ const maxConcurrentAccountReplies = 64
 
 const (
 	// The requests to those URLs may take a quarter of the client connections and their memory.
+	// Reports at the same providers are protected from eviction within another quarter.
 	accountHookMemoryDivisor = 4
 	// hookFieldCopies covers a request's fields, the replies parsed from them, and a callback.
 	hookFieldCopies = 4
@@ -113,6 +114,7 @@ func (h *Handler) receiveHTTPReply(ctx context.Context, req httpHook) error {
 		return err
 	}
 	defer release()
+	wire.ProtectFromEviction(ctx)
 
 	for _, reply := range replies {
 		err = cmp.Or(err, h.applyHTTPReply(ctx, req, incomingReply{reply, receiver}))
@@ -242,6 +244,9 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 			return rateLimitProblem("Too many reports about this message are waiting.", time.Second)
 		}
 		defer h.waitingReports.remove(id)
+		defer h.protectAccountReport(ctx, req.Provider)()
+	} else {
+		wire.ProtectFromEviction(ctx)
 	}
 
 	for _, report := range reports {
@@ -250,6 +255,17 @@ func (h *Handler) receiveHTTPReport(ctx context.Context, req httpHook) error {
 		}
 	}
 	return nil
+}
+
+// protectAccountReport protects the connection of a report that an account may have invented. An
+// account has a report URL for each of its messages, and only the store knows whose it is, so the
+// provider's accounts have one share. Beyond it, a report is still served, but can be evicted.
+func (h *Handler) protectAccountReport(ctx context.Context, provider string) (release func()) {
+	if !h.reportConns.TryAcquire(provider, 1) {
+		return func() {}
+	}
+	wire.ProtectFromEviction(ctx)
+	return func() { h.reportConns.Release(provider, 1) }
 }
 
 // parseHTTPReports returns the reports that match a rule. Only the store knows which account to

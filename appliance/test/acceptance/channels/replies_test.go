@@ -115,9 +115,13 @@ func postWhatsAppUpdates(n *appliancetest.Node, field string, updates ...string)
 	return status
 }
 
-func postWhatsAppStatus(n *appliancetest.Node, update string) (status int) {
-	body := `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",
+func whatsAppStatusBody(update string) string {
+	return `{"object":"whatsapp_business_account","entry":[{"changes":[{"field":"messages",
 		"value":{"metadata":{"phone_number_id":"7"},"statuses":[` + update + `]}}]}]}`
+}
+
+func postWhatsAppStatus(n *appliancetest.Node, update string) (status int) {
+	body := whatsAppStatusBody(update)
 	status, _ = n.RequestWithoutDefaultHeaders(http.MethodPost, "/hooks/whatsapp", body,
 		"X-Hub-Signature-256", fakes.HubSignature(acceptance.ReplySecret, []byte(body)))
 	return status
