@@ -109,6 +109,9 @@ func formatValue(v reflect.Value) string {
 		var parts []string
 		for _, f := range schemaFields(v.Type()) {
 			field := v.FieldByIndex(f.index)
+			if field.IsZero() && strings.HasSuffix(f.tag.Get("yaml"), ",omitempty") {
+				continue
+			}
 			text := formatValue(field)
 			if field.Kind() != reflect.Slice {
 				text = strconv.Quote(text)

@@ -119,6 +119,7 @@ func TestProviderConfigProblemsAreReportedOnce(t *testing.T) {
 			"pointer and values",
 		reports +
 			"rules: [{pointer: /a, outcome: sent}]": "7: providers.a.reports.rules: rule 1 needs both",
+		reports + "rules: [{contains: ok, outcome: sent}]": "7: providers.a.reports.rules: rule 1 has contains",
 		reports + "rules: [{pointer: /a, values: [1], " +
 			"outcome: retry}]": `7: providers.a.reports.rules: rule 1 has the outcome "retry"`,
 
@@ -358,7 +359,7 @@ func TestProviderWithPresetSurvivesYAMLRoundTrip(t *testing.T) {
 			secret = "service_account_file"
 		}
 		c, _, err := loadProvider(t, "preset: "+preset+"\nusername: a\nfrom: b\n"+secret+": /c\n"+
-			"rules: [{status: 503, outcome: retry}]")
+			`rules: [{status: 503, outcome: retry}, {contains: 'ERR: "7"', outcome: failed}]`)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -366,6 +367,17 @@ func TestProviderWithPresetSurvivesYAMLRoundTrip(t *testing.T) {
 		if changes := Diff(c, restored); err != nil || len(changes) > 0 {
 			t.Errorf("%s: got the changes %+v and the error %v", preset, changes, err)
 		}
+	}
+}
+
+// After a rollback, release 0.8.0 reads the configuration history, and rejects unknown keys.
+func TestYAMLOmitsContainsUnlessARuleHasIt(t *testing.T) {
+	c, _, err := loadProvider(t, "preset: twilio\nusername: a\nfrom: b\ntoken_file: /c")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if text := c.YAML(); strings.Contains(text, "contains") {
+		t.Errorf("got the key contains in:\n%s", text)
 	}
 }
 

@@ -64,6 +64,10 @@ func TestResponseClassification(t *testing.T) {
 		slackSettings := Settings{Rules: []Rule{ruleSentIfOK}, MessageIDPointer: "/ts"}
 		withRules := func(rules ...Rule) Settings { return Settings{Rules: rules} }
 		failIfCode7 := Rule{Status: "4xx", Pointer: "/code", Values: []string{"6", "7"}, Outcome: "failed"}
+		sentIfText := Rule{Contains: "OK: ", Outcome: "sent"}
+		sentIfBoth := Rule{Pointer: "/ok", Values: []string{"true"}, Contains: "queued", Outcome: "sent"}
+		kannel := withRules(Rule{Status: "403", Contains: "Authorization failed", Outcome: "unauthorized"},
+			Rule{Status: "403", Contains: "Not routable", Outcome: "failed_route"})
 		for _, c := range []struct {
 			settings Settings
 			status   int
@@ -100,6 +104,24 @@ func TestResponseClassification(t *testing.T) {
 			{withRules(failIfCode7), 400, `{"code": 77}`, sink.OutcomeUnclassifiedFailure, ""},
 			{withRules(failIfCode7), 500, `{"code": 7}`, sink.OutcomeUnknown, ""},
 			{withRules(failIfCode7), 200, `{"code": 7}`, sink.OutcomeSent, ""},
+
+			// Responses in plain text or XML.
+			{withRules(sentIfText), 200, "OK: 81f3a2", sink.OutcomeSent, ""},
+			{withRules(sentIfText), 200, "ERR: 301, No credit left", sink.OutcomeUnclassifiedFailure, ""},
+			{withRules(sentIfText), 200, "ok: 81f3a2", sink.OutcomeUnclassifiedFailure, ""},
+			{withRules(sentIfText), 200, "\n", sink.OutcomeUnknown, ""},
+			{withRules(sentIfText, Rule{Contains: "Queued", Outcome: "sent"}), 200, "Queued", sink.OutcomeSent, ""},
+			{withRules(Rule{Contains: "<code>7</code>", Outcome: "failed"}), 200, "<r><code>7</code></r>",
+				sink.OutcomePermanentFailure, ""},
+			{withRules(Rule{Contains: "ERR", Outcome: "failed"}), 200, "OK", sink.OutcomeSent, ""},
+			{withRules(sentIfBoth), 200, `{"ok": true, "is": "queued"}`, sink.OutcomeSent, ""},
+			{withRules(sentIfBoth), 200, `{"ok": true, "is": "dropped"}`, sink.OutcomeUnclassifiedFailure, ""},
+			{withRules(sentIfBoth), 200, `{"ok": false, "is": "queued"}`, sink.OutcomeUnclassifiedFailure, ""},
+			// These are the responses of Kannel 1.4.5.
+			{kannel, 403, "Authorization failed for sendsms", sink.OutcomeChannelStopped, ""},
+			{kannel, 403, "Not routable. Do not try again.", sink.OutcomePermanentFailure, ""},
+			{kannel, 500, "Not routable. Do not try again.", sink.OutcomeUnknown, ""},
+
 			// The first rule that matches wins.
 			{withRules(Rule{Status: "400", Outcome: "retry"}, failIfCode7), 400, `{"code": 7}`,
 				sink.OutcomeTemporaryFailure, ""},
@@ -153,9 +175,11 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 		if got := send(newTestChannel(t, Settings{}, sendTruncatedResponse)); got != sink.OutcomeSent {
 			t.Errorf("truncated 200: got %v, want sent", got)
 		}
-		if got := send(newTestChannel(t, Settings{Rules: []Rule{ruleSentIfOK}},
-			sendTruncatedResponse)); got != sink.OutcomeUnknown {
-			t.Errorf("truncated 200 with a rule that reads the body: got %v, want unknown", got)
+		for _, rule := range []Rule{ruleSentIfOK, {Contains: "ERR", Outcome: "failed"}} {
+			c := newTestChannel(t, Settings{Rules: []Rule{rule}}, sendTruncatedResponse)
+			if got := send(c); got != sink.OutcomeUnknown {
+				t.Errorf("truncated 200 with the rule %+v: got %v, want unknown", rule, got)
+			}
 		}
 
 		// By default, net/http sends these requests again if a reused connection breaks.

@@ -97,6 +97,10 @@ func ResponseRules() (rules []sink.ResponseRule) {
 			Classification: unclassifiedFailure},
 		{Response: "2xx, and the field that a `sent` rule checks is missing",
 			Classification: ambiguousResponse},
+		{Response: "2xx, and the body lacks the text in a `sent` rule's `contains`",
+			Classification: unclassifiedFailure},
+		{Response: "2xx, and a `sent` rule has `contains`, but the body is empty",
+			Classification: ambiguousResponse},
 		{Response: "2xx, and a `sent` rule matches only some parts of the message",
 			Classification: partlySentFailure},
 		{Response: "any other 2xx", Classification: messageAccepted},
@@ -144,21 +148,23 @@ func (s *Settings) classify(r response) sink.Classification {
 }
 
 // classifyUnmatched2xx classifies a 2xx response that matches no rule. Normally such a response
-// means that the message was sent. But if a rule recognizes success by a field in the body, the
-// status alone is not enough. A response with an error code that no rule lists then never counts as
-// sent.
+// means that the message was sent. But if a rule recognizes success by the body, the status alone
+// is not enough. A response with an error that no rule lists then never counts as sent.
 func (s *Settings) classifyUnmatched2xx(r response) sink.Classification {
 	classification := messageAccepted
 	for _, rule := range s.Rules {
 		if rule.Outcome != outcomeSent || !rule.inspectsBodyForStatus(r.status) {
 			continue
 		}
-		switch listed, unlisted := rule.countMatchingBodyValues(r.body); {
-		// The body has values that this rule lists as success. The rule did not match, so the body
-		// also has other values. The message may therefore have been sent in part.
-		case listed > 0:
+
+		listed, unlisted := rule.countMatchingBodyValues(r.body)
+		hasOtherText := !rule.matchesText(r.body) && len(bytes.TrimSpace(r.body)) > 0
+		switch {
+		// The body has values that this rule lists as success, and other values too. The message
+		// may therefore have been sent in part.
+		case listed > 0 && unlisted > 0:
 			return partlySentFailure
-		case unlisted > 0:
+		case unlisted > 0, hasOtherText:
 			return unclassifiedFailure
 		}
 		classification = ambiguousResponse

@@ -88,6 +88,8 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 	for i, rule := range r.Rules {
 		problem := ""
 		switch {
+		case rule.Contains != "":
+			problem = "has contains, which applies only to responses; use pointer and values"
 		case rule.Status != "" || rule.Pointer == "":
 			problem = "needs pointer and values, and no status, because a report is a request"
 		case !slices.Contains(reportOutcomes, rule.Outcome):

@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"bytes"
 	"fmt"
 	"regexp"
 	"slices"
@@ -12,9 +13,9 @@ import (
 	"forebay/sink"
 )
 
-// Rule assigns an outcome to some of a provider's responses. A rule has a condition on the HTTP
-// status, a condition on the body, or both. A response matches if it meets all of the rule's
-// conditions.
+// Rule assigns an outcome to some of a provider's responses. A rule has at least one of three
+// conditions: on the HTTP status, on a JSON value in the body, and on the body's text. A response
+// matches if it meets all of the rule's conditions.
 type Rule struct {
 	// Status is an HTTP status code such as "400", or a class of status codes such as "4xx".
 	Status string `yaml:"status"`
@@ -24,6 +25,9 @@ type Rule struct {
 	// must then match.
 	Pointer string   `yaml:"pointer"`
 	Values  []string `yaml:"values"`
+	// Contains is a text that must occur in the response body, byte for byte. It is omitted from
+	// the configuration history if empty, because release 0.8.0 rejects the key.
+	Contains string `yaml:"contains,omitempty"`
 	// Outcome is the name of an entry in ruleOutcomes.
 	Outcome string `yaml:"outcome"`
 }
@@ -71,14 +75,22 @@ func (rule *Rule) matchesStatus(status int) bool {
 // inspectsBodyForStatus reports whether the rule looks at the body of a response with the given
 // status.
 func (rule *Rule) inspectsBodyForStatus(status int) bool {
-	return rule.Pointer != "" && rule.matchesStatus(status)
+	return (rule.Pointer != "" || rule.Contains != "") && rule.matchesStatus(status)
 }
 
 func (rule *Rule) matches(r response) bool {
-	if !rule.inspectsBodyForStatus(r.status) {
-		return rule.matchesStatus(r.status)
+	return rule.matchesStatus(r.status) && rule.matchesText(r.body) && rule.matchesValues(r.body)
+}
+
+func (rule *Rule) matchesText(body []byte) bool {
+	return bytes.Contains(body, []byte(rule.Contains))
+}
+
+func (rule *Rule) matchesValues(body []byte) bool {
+	if rule.Pointer == "" {
+		return true
 	}
-	listed, unlisted := rule.countMatchingBodyValues(r.body)
+	listed, unlisted := rule.countMatchingBodyValues(body)
 	return listed > 0 && unlisted == 0
 }
 
@@ -101,8 +113,8 @@ var statusPattern = regexp.MustCompile(`^[2-5](\d\d|xx)$`)
 func (rule *Rule) describeViolation() string {
 	_, hasValidOutcome := rule.classification()
 	switch {
-	case rule.Status == "" && rule.Pointer == "":
-		return "has no condition; set status, or pointer and values, or all three"
+	case rule.Status == "" && rule.Pointer == "" && rule.Contains == "":
+		return "has no condition; set status, contains, or pointer and values"
 	case rule.Status != "" && !statusPattern.MatchString(rule.Status):
 		return "has an invalid status; write a code from 200 to 599, or a class such as 4xx"
 	case !jsontext.Pointer(rule.Pointer).IsValid():

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -148,6 +149,38 @@ func TestProviderResponseReportingRevokedTokenRaisesAlert(t *testing.T) {
 			t.Errorf("got %+v, want the message to wait for a new token", v)
 		}
 	})
+}
+
+// The rules are those of the manual's example for a provider that responds in plain text.
+func TestTextResponseCountsAsSentOnlyIfItSaysSo(t *testing.T) {
+	testenv.SkipIfShort(t)
+	rules := regexp.MustCompile(`(?m)^ +- (\{.*contains: .*\})$`).
+		FindAllStringSubmatch(acceptance.ReadManualPages(t, "providers.md"), -1)
+	if len(rules) != 2 {
+		t.Fatalf("got the rules %q from the manual, want two", rules)
+	}
+	settings := fmt.Sprintf("channel: http, method: GET, rules: [%s, %s]", rules[0][1], rules[1][1])
+
+	for _, c := range []struct{ response, wantStatus, wantHoldReason string }{
+		{"OK: 81f3a2", "sent", ""},
+		{"ERR: 301, No credit left", "queued", "channel_stopped"},
+		{"ERR: 999, Not in the manual", "queued", "retry"},
+	} {
+		t.Run(c.response, func(t *testing.T) {
+			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+				n := startWithPreset(t, settings, 200, c.response)
+				id := n.submitTo(acceptance.Patient)
+				time.Sleep(20 * time.Second)
+
+				if m := n.GetMessage(id); m.Status != c.wantStatus || m.HoldReason != c.wantHoldReason {
+					t.Errorf("got %+v, want %s with the hold reason %q", m, c.wantStatus, c.wantHoldReason)
+				}
+				if count := n.requestCount.Load(); c.wantStatus == "sent" && count != 1 {
+					t.Errorf("the message was sent %d times", count)
+				}
+			})
+		})
+	}
 }
 
 // A firewall in front of a provider may respond 403 to a single message.
