@@ -283,6 +283,8 @@ type ProviderTestResponse struct {
 	Provider    string `json:"provider"`
 	ProviderID  string `json:"provider_id,omitzero"`
 	ChannelCode string `json:"channel_code,omitzero"`
+	// Response is the start of the provider's response, without secrets. WhatsApp has none.
+	Response string `json:"response,omitzero"`
 	// Status is "delivered" if the provider has reported that, and "sent" if it has only accepted
 	// the message.
 	Status string `json:"status"`
@@ -310,6 +312,7 @@ func (a Admin) TestProvider(
 		Message: message.Message{To: message.TrimAddress(to), Subject: "Test of provider " + name,
 			Body: "This is a test message from the provider " + name + "."}}}
 	delivery.Record.Channel, _ = message.ParseChannel(provider.Channel)
+	delivery.IsProviderTest = true
 
 	channel := a.Router.ActiveChannels.Load().enabledByName[name]
 	if channel == nil {
@@ -350,7 +353,8 @@ func (a Admin) TestProvider(
 	}
 
 	return ProviderTestResponse{Provider: name, ProviderID: message.UnprefixedProviderID(sendResult.ProviderID),
-		ChannelCode: sendResult.ChannelCode, Status: status.String()}, nil
+		ChannelCode: sendResult.ChannelCode, Status: status.String(),
+		Response: sink.SummarizeResponse(sendResult.ResponseExcerpt)}, nil
 }
 
 func (a Admin) webhookReceiverAdminOperations() []admin.Operation {

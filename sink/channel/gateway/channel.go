@@ -146,7 +146,13 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if c.login != nil && c.settings.classify(resp) == authFailure {
 		c.login.discardToken(token)
 	}
-	return c.classifyResponse(resp, &r.Message, secrets)
+
+	result, err := c.classifyResponse(resp, &r.Message, secrets)
+	if err == nil && d.IsProviderTest { // an error already quotes the response
+		secrets = slices.Concat(secrets, c.wordsToRedact)
+		result.ResponseExcerpt = sink.SanitizedExcerpt(string(resp.body), secrets...)
+	}
+	return result, err
 }
 
 func (c *Channel) buildTemplateData(d *sink.Delivery, sender sink.Credentials) templateData {

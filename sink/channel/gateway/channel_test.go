@@ -30,7 +30,7 @@ func TestGeneratedResponseRulesTable(t *testing.T) {
 	manualtest.CheckRulesAreDocumented(t, "providers.md", "http", ResponseRules())
 }
 
-const token = "12345:se/cr+et"
+const token, tokenInXML = "12345:se/cr+et'", "12345:se/cr+et&#39;"
 
 // newTestChannel starts a server with the given handler and returns a channel that sends to it.
 // s.URL must hold only a path, which is appended to the server's URL.
@@ -230,8 +230,10 @@ func TestEchoedSecretsAreRedacted(t *testing.T) {
 			url.QueryEscape(token): {URL: "/?key={{urlquery .Token}}"},
 			basicCredentials:       {Headers: header(`{{basic "user" .Token}}`)},
 			`"` + token:            {Body: `{"key": {{json .Token}}}`},
-			"pasted-path":          {URL: "/hooks/pasted-path"},
-			"pasted-key":           {Headers: header("Key pasted-key")},
+			"<k>" + tokenInXML: {Body: `<k>{{html .Token}}</k>`,
+				Headers: map[string]message.Secret{"Content-Type": "text/xml"}},
+			"pasted-path": {URL: "/hooks/pasted-path"},
+			"pasted-key":  {Headers: header("Key pasted-key")},
 		} {
 			for _, status := range []int{0, 200, 400, 401, 500} {
 				s.MessageIDPointer = "/got"
@@ -249,7 +251,9 @@ func TestEchoedSecretsAreRedacted(t *testing.T) {
 					withEscapedSlashes := strings.ReplaceAll(fmt.Sprintf("%q", got), "/", `\/`)
 					fmt.Fprintf(w, `{"got": %q, "again": %s}`, got, withEscapedSlashes)
 				})
-				sent, err := c.Send(t.Context(), newDelivery("+4915112345678", "Hello"))
+				d := newDelivery("+4915112345678", "Hello")
+				d.IsProviderTest = true // shows the most
+				sent, err := c.Send(t.Context(), d)
 				visibleText := fmt.Sprint(sent, err)
 				if f := sink.AsDeliveryError(err); f != nil {
 					visibleText += f.ResponseExcerpt

@@ -243,7 +243,8 @@ func (r *renderedRequest) secretsToRedact(token, reportURL string) []string {
 		secrets = append(secrets, strings.ReplaceAll(reportToken, "~", tilde))
 	}
 	secrets = slices.DeleteFunc(secrets, func(text string) bool { return len(text) < minLengthToRedact })
-	secrets = append(secrets, token, url.QueryEscape(token), url.PathEscape(token))
+	secrets = append(secrets, token, url.QueryEscape(token), url.PathEscape(token),
+		template.HTMLEscapeString(token))
 	for _, text := range secrets {
 		// Also redact the form with escaped slashes, which some JSON encoders produce.
 		secrets = append(secrets, strings.ReplaceAll(text, "/", `\/`))

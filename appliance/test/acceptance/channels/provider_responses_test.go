@@ -183,6 +183,33 @@ func TestTextResponseCountsAsSentOnlyIfItSaysSo(t *testing.T) {
 	}
 }
 
+// An operator needs the response to write the rules. An account must not see the operator's balance.
+func TestProviderTestShowsResponseWithoutSecrets(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		response := "OK: key hunter2\r\nbalance 12.50 " + strings.Repeat("x", 2000)
+		const want = "OK: key … balance 12.50 xxx"
+
+		n := startWithPreset(t, "channel: http, method: GET", 200, response)
+		result, err := n.Admin.TestProvider(t.Context(), "a", acceptance.Patient)
+		if err != nil || !strings.HasPrefix(result.Response, want) || len(result.Response) > 300 {
+			t.Errorf("got %+v, %v; want at most 300 bytes that begin with %q", result, err, want)
+		}
+
+		id := n.submitTo(acceptance.Patient)
+		n.WaitForStatus(id, "sent")
+		if text := n.MustGet("/v1/messages/" + id); strings.Contains(text, "balance") {
+			t.Errorf("the account sees the response: %s", text)
+		}
+
+		n = startWithPreset(t, "channel: http, method: GET, rules: [{contains: Done, outcome: sent}]", 200, response)
+		_, err = n.Admin.TestProvider(t.Context(), "a", acceptance.Patient)
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("with a rule that does not match: got the error %v, want one with %q", err, want)
+		}
+	})
+}
+
 // A firewall in front of a provider may respond 403 to a single message.
 func TestUnmatched403DoesNotStopProvider(t *testing.T) {
 	testenv.SkipIfShort(t)
