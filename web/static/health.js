@@ -42,7 +42,10 @@ const headlines = {
         : status.store.up
           ? "The database is rejecting writes."
           : "The database is down.",
-  database_unsafe: () => "The database's settings risk data loss.",
+  database_unsafe: (status, { subject }) =>
+    subject === "lost commits"
+      ? "The database has lost recent changes."
+      : "The database's settings risk data loss.",
   database_old_transaction: () => "An old transaction is slowing the database down.",
   delivery_paused: () => "Messages are paused after a restore.",
   breaker_forced: (status, alert) => `The ${alert.subject} circuit breaker is forced open.`,

@@ -321,6 +321,10 @@ func (e *alertRuleEvaluator) checkStoredData() {
 	if e.Store.UnsafeSettings != "" {
 		e.raiseAlert("database_unsafe", "settings", e.Store.UnsafeSettings)
 	}
+	if since := e.Store.LostCommitsSince; !since.IsZero() {
+		e.raiseAlert("database_unsafe/lost_commits", "subject", "lost commits",
+			"since", since.UTC().Format("2 January 2006, 15:04:05 UTC"))
+	}
 }
 
 func (e *alertRuleEvaluator) checkOldestTransaction() {

@@ -169,6 +169,9 @@ type StoreStatus struct {
 	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
 	// database server can lose messages.
 	UnsafeSettings string `json:"unsafe_settings,omitzero"`
+	// LostCommitsSince is set for an hour after this node has found that the database has lost
+	// commits. It is when the oldest of this node's messages among them was accepted.
+	LostCommitsSince time.Time `json:"lost_commits_since,omitzero"`
 	// OldestTransaction is the oldest transaction that keeps PostgreSQL from removing dead rows.
 	OldestTransaction sink.OldestTransaction `json:"oldest_transaction,omitzero"`
 	// ForwardsViaPeers reports that this node cannot reach the database but other nodes can. This

@@ -14,6 +14,7 @@
 //	journal.go                detecting changes to endpoints and keys that a restore has undone
 //	review.go, conflicts.go   reviewing a restore, and resuming delivery
 //	verify.go, writtenoff.go  verification that no message is missing
+//	lost_commits.go           remembering that the database has lost commits, for an alert
 //	replicas.go               asking other nodes for the messages that seem to be missing
 //	checkpoint.go             which messages the automatic verification may skip
 //	retained.go               deleting WAL blocks that were retained after the drain

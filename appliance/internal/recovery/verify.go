@@ -112,6 +112,7 @@ type SequenceVerifier struct {
 	unqueuedCount      atomic.Uint64 // see UnqueuedCount
 	lastSuccess        atomic.Int64  // see LastSuccess; Unix seconds
 	acknowledgedLosses acknowledgedLosses
+	lostCommits        lostCommits
 }
 
 // messageLossDetector reports an anomaly (a sign of a bug) when a periodic verification finds an
@@ -138,7 +139,8 @@ func (d *messageLossDetector) observeVerification(result *VerificationResult, se
 // NewVerifier returns a SequenceVerifier for this node's messages and registers its metrics. It
 // must be called after CheckNotStale.
 func (d *DataDir) NewVerifier(
-	store sink.Store, drainer *drain.Drain, nodes *admin.NodeRPC, registerer prometheus.Registerer,
+	store sink.Store, drainer *drain.Drain, nodes *admin.NodeRPC, fencer Fencer,
+	registerer prometheus.Registerer,
 ) *SequenceVerifier {
 	v := &SequenceVerifier{node: d.cfg.NodeID, wal: d.wal, isSeqInWAL: d.wal.ContainsSequence,
 		store: store, drain: drainer, embeddedStoreLastSeq: d.embeddedStoreLastSeq, logger: d.logger,
@@ -147,6 +149,10 @@ func (d *DataDir) NewVerifier(
 		acknowledgedLosses: acknowledgedLosses{path: filepath.Join(d.cfg.DataDir, acknowledgedLossesFileName)}}
 	v.lossDetector.anomalyReporter = anomaly.New(anomaly.MessageLossCheck, d.logger, registerer)
 	v.acknowledgedLosses.load(d.logger)
+	if !d.cfg.UsesEmbeddedStore() {
+		v.lostCommits.fencer = fencer
+	}
+
 	registerer.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_missing_messages",
 		Help: "Accepted messages that the last verification found in neither the WAL nor " +
@@ -169,6 +175,11 @@ func (v *SequenceVerifier) RecoverableMessageCount() uint64 { return v.recoverab
 
 // UnqueuedCount returns the VerificationResult.UnqueuedCount of the last full verification.
 func (v *SequenceVerifier) UnqueuedCount() uint64 { return v.unqueuedCount.Load() }
+
+// LostCommitsSince returns a time since which the database has lost commits: when the oldest of the
+// messages that had to be stored again was accepted. It returns the zero time if no message was
+// stored again within the last hour, or only because an operator has restored the database.
+func (v *SequenceVerifier) LostCommitsSince() time.Time { return v.lostCommits.since() }
 
 // LastSuccess returns the time of the last automatic or full verification that found every message.
 // It returns the zero time if there has been no such verification since startup.
@@ -391,6 +402,7 @@ func (v *SequenceVerifier) recoverFromWAL(
 			return !found
 		})
 		if len(entries) > 0 && repairEnabled {
+			v.lostCommits.add(entries)
 			err = v.drain.StoreEntries(ctx, entries, true)
 		}
 		for _, e := range entries {
