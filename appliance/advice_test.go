@@ -29,6 +29,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 	},
 	"appliance/internal/loadtest": {"key create ACCOUNT": "TestLostQuorumProcedure"},
 	"appliance/internal/recovery": {
+		"breaker open NAME":                 "TestRestoreProcedureKeepsStoppedMessagesStopped",
 		"restore --component % %":           "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component % --as-is":     "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component raft --empty":  "TestSuggestedCommandsRecoverCluster",

@@ -130,6 +130,9 @@ func TestRestoreOverNewerFormatAsksFirstAndReportsLostMessages(t *testing.T) {
 		if o = runCommand(t, dir, nil, "restore", "backup", "--yes"); o.exitCode != exitOK {
 			t.Fatalf("restore: %+v", o)
 		}
+		if want := "cancellations, opt-outs and erasures are undone"; !strings.Contains(o.stdout, want) {
+			t.Errorf("restore: want %q in %+v", want, o)
+		}
 		movedTo, _ := filepath.Glob(filepath.Join(c.DataDir, "pre-restore-*"))
 		moved := fingerprintFiles(t, movedTo[0])
 		for path, want := range before {

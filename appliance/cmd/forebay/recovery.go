@@ -251,7 +251,8 @@ func undoneChangesAdvice(c config.Config) string {
 }
 
 const pausedDeliveryAdvice = "because the store does not know which messages were sent after the " +
-	"backup: review `forebay message list --may-repeat`, then run `forebay message release`"
+	"backup. Later cancellations, opt-outs and erasures are undone too: have them repeated, " +
+	"review `forebay message list --may-repeat`, then run `forebay message release`"
 
 // validateRestoreSource checks that exactly one source is given: a backup file, --empty or --as-is.
 // Both --empty and --as-is also require --component.

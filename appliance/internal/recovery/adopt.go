@@ -165,5 +165,14 @@ func describeAdoption(req *admin.Request, database *postgres.Store) (string, err
 			len(nodeErrs), strings.Join(admin.NodeErrorStrings(nodeErrs), "; "))
 	}
 
+	text.WriteString(" " + undoneStopsWarning)
 	return text.String(), nil
 }
+
+// undoneStopsWarning names the losses that describeAdoption cannot count, because only the database
+// records them.
+const undoneStopsWarning = "Any cancellations, opt-outs, erasures and delivery reports that the " +
+	"database lacks are undone, and cannot be counted. Messages that they had stopped are sent, " +
+	"some without waiting for a release. To prevent that, first run `forebay breaker open NAME` " +
+	"for each provider, and keep the breakers open until the cancellations, opt-outs and " +
+	"erasures have been repeated."

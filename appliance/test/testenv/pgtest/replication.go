@@ -92,13 +92,19 @@ func (p *Postgres) FailOver(standby *Postgres) {
 	p.tb.Helper()
 	p.Kill()
 	standby.Stop(StopFast)
-	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"),
+	p.RestoreFrom(standby)
+	p.Promote()
+}
+
+// RestoreFrom starts p with the data of other, which gets p's data. Both must be stopped.
+func (p *Postgres) RestoreFrom(other *Postgres) {
+	p.tb.Helper()
+	data, otherData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(other.dir, "data"),
 		filepath.Join(p.dir, "swap")
-	for _, move := range [][2]string{{primaryData, swapDir}, {standbyData, primaryData}, {swapDir, standbyData}} {
+	for _, move := range [][2]string{{data, swapDir}, {otherData, data}, {swapDir, otherData}} {
 		if err := os.Rename(move[0], move[1]); err != nil {
-			p.tb.Fatalf("fail over: %v", err)
+			p.tb.Fatalf("swap data directories: %v", err)
 		}
 	}
 	p.Start()
-	p.Promote()
 }

@@ -1,0 +1,147 @@
+package guarantees
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/internal/recovery"
+	"forebay/appliance/test/acceptance"
+	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/failover"
+)
+
+// stoppedCampaign has five scheduled SMS. Four of them are to be stopped, each in another way.
+type stoppedCampaign struct {
+	t       *testing.T
+	fixture *acceptance.TenantFixture
+	ann     acceptance.TenantClient
+	dueAt   time.Time
+
+	canceled, optedOut, ofDeletedAccount, wanted string // message IDs
+}
+
+const optedOutPerson, erasedPerson = 1, 2
+
+func scheduleCampaign(t *testing.T, f *acceptance.TenantFixture, n *appliancetest.Node) *stoppedCampaign {
+	c := &stoppedCampaign{t: t, fixture: f, ann: f.AddTenant(n, "ann", "plain"), dueAt: time.Now().Add(5 * time.Minute)}
+	schedule := func(sender acceptance.TenantClient, person int) string {
+		return sender.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(person),
+			"body": "Sale", "send_at": c.dueAt})
+	}
+
+	c.optedOut = schedule(c.ann, optedOutPerson)
+	schedule(c.ann, erasedPerson)
+	c.canceled = schedule(c.ann, 3)
+	c.ofDeletedAccount = schedule(f.AddTenant(n, "gone", "plain"), 4)
+	c.wanted = schedule(c.ann, 5)
+	appliancetest.WaitUntilDrained(t, n.Admin)
+	return c
+}
+
+// stopMessages stops all but the deleted account's message.
+func (c *stoppedCampaign) stopMessages() {
+	for _, r := range []struct{ method, path, body string }{
+		{"POST", "/v1/messages/" + c.canceled + "/cancel", ""},
+		{"PUT", "/v1/suppressions/" + acceptance.PhoneNumber(optedOutPerson), `{"scope": "sms"}`},
+	} {
+		if status, text := c.ann.Request(r.method, r.path, r.body); status/100 != 2 {
+			c.t.Fatalf("%s %s: got %d %s", r.method, r.path, status, text)
+		}
+	}
+
+	person := map[string]any{"to": acceptance.PhoneNumber(erasedPerson)}
+	_, err := admin.Call[any](c.t.Context(), c.ann.Admin.Client, "POST /erasures", person)
+	must(c.t, "erase a person", err)
+}
+
+// repeatStopsLate waits until the messages are overdue, and then repeats what the restore has undone.
+func (c *stoppedCampaign) repeatStopsLate() {
+	time.Sleep(time.Until(c.dueAt) + 10*time.Second)
+	c.ann.Want("queued", c.canceled, c.optedOut, c.wanted)
+
+	c.stopMessages()
+
+	queued, err := c.ann.Admin.ListMessages(c.t.Context(), appliancetest.MessageQuery{Status: "queued"})
+	if err != nil || !strings.Contains(fmt.Sprint(queued.Data), c.ofDeletedAccount) {
+		c.t.Fatalf("list the queued messages: got %v, %v; want the deleted account's among them", queued.Data, err)
+	}
+	_, err = c.ann.Admin.CancelMessage(c.t.Context(), c.ofDeletedAccount)
+	must(c.t, "cancel the deleted account's message", err)
+}
+
+func (c *stoppedCampaign) checkOnlyWantedMessageIsSent() {
+	c.ann.WaitForStatus(c.wanted, "sent")
+	time.Sleep(10 * time.Second)
+	if got := c.fixture.Vendor.Requests[acceptance.ReplySecret]; len(got) != 1 {
+		c.t.Errorf("the vendor got %+v, want one SMS", got)
+	}
+}
+
+// TestRestoreProcedureKeepsStoppedMessagesStopped follows the manual after a restore to a time
+// before a cancellation, an opt-out, an erasure and the deletion of an account.
+func TestRestoreProcedureKeepsStoppedMessagesStopped(t *testing.T) {
+	testenv.SkipIfShort(t)
+
+	t.Run("store=postgres", func(t *testing.T) {
+		acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+			pg, f := pgtest.StartPostgres(t, pgtest.WithFsync()), acceptance.NewTenantFixture(t)
+			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), f.Configure, withNoSilencedAlerts)
+			c := scheduleCampaign(t, f, n)
+			backup := pg.Backup()
+			c.stopMessages()
+			must(t, "delete an account", n.Admin.DeleteAccount(t.Context(), "gone", "cancel"))
+			time.Sleep(time.Minute)
+			inWAL := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			pg.Stop(pgtest.StopFast)
+			time.Sleep(failover.Target) // until the node has noticed
+
+			_, err := n.Admin.ForceBreaker(t.Context(), "plain", "open")
+			must(t, "force the breaker open", err)
+			pg.RestoreFrom(backup)
+			acceptance.AwaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired,
+				"cancellations, opt-outs, erasures and delivery reports that the database lacks are undone")
+			must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
+
+			c.repeatStopsLate()
+			_, err = n.Admin.ForceBreaker(t.Context(), "plain", "auto")
+			must(t, "return the breaker to automatic control", err)
+			must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+			c.checkOnlyWantedMessageIsSent()
+
+			// Storing a message again after an adoption is no sign of an asynchronous standby.
+			n.MustGet("/v1/messages/" + inWAL)
+			if alerts := alertsNamed(t, n, "database_unsafe"); len(alerts) > 0 {
+				t.Errorf("got the alerts %+v, want none", alerts)
+			}
+		})
+	})
+
+	t.Run("store=embedded", func(t *testing.T) {
+		acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+			f, backup := acceptance.NewTenantFixture(t), filepath.Join(t.TempDir(), "backup.zip")
+			n := appliancetest.Start(t, appliancetest.WithEmbeddedStore, f.Configure)
+			c := scheduleCampaign(t, f, n)
+			n.BackUp(backup)
+			c.stopMessages()
+			must(t, "delete an account", n.Admin.DeleteAccount(t.Context(), "gone", "cancel"))
+			must(t, "stop", n.Stop())
+
+			_, err := recovery.Restore(t.Context(), n.StartupConfig(), recovery.RestoreOptions{BackupFile: backup})
+			must(t, "restore", err)
+			n = appliancetest.StartWithConfig(t, n.StartupConfig())
+			c.ann = c.ann.Through(n)
+
+			c.repeatStopsLate()
+			must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+			c.checkOnlyWantedMessageIsSent()
+		})
+	})
+}
