@@ -345,6 +345,6 @@ func checkNoMessagesMissing(result recovery.VerificationResult) error {
 	return fmt.Errorf("%d accepted messages are missing from both the WAL and the store, "+
 		"starting at sequence number %d. A lost disk, or a restore of the data directory or the "+
 		"database, explains the loss. Once you know the cause, acknowledge the loss with "+
-		"`forebay verify --write-off`",
+		"`forebay verify --write-off` on each node that reports it",
 		result.MissingCount, slices.Min(append(result.MissingSeqs, result.ToSeq)))
 }

@@ -380,11 +380,15 @@ func formatLastHour(hour monitor.OutcomeSummary) string {
 }
 
 func formatLastVerification(l *monitor.WALStatus) string {
-	if l.RecoverableMessages > 0 {
+	switch {
+	case l.UnqueuedMessages > 0:
+		return fmt.Sprintf("%d pending messages are MISSING from the queue", l.UnqueuedMessages)
+	case l.MissingMessages > 0:
+		return fmt.Sprintf("%d messages are MISSING", l.MissingMessages)
+	case l.RecoverableMessages > 0:
 		return fmt.Sprintf("the database has lost %d messages, which are being stored again from "+
 			"the WAL", l.RecoverableMessages)
-	}
-	if l.VerifiedAt.IsZero() {
+	case l.VerifiedAt.IsZero():
 		return "no successful verification since startup"
 	}
 	return "no messages missing as of " + formatLocalTime(l.VerifiedAt)

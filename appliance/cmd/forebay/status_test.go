@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"forebay/appliance/internal/monitor"
 	"forebay/raftstate/breaker"
@@ -117,6 +118,22 @@ func TestStatusDoesNotCountChannelsAsProviders(t *testing.T) {
 		var out strings.Builder
 		if printStatus(&out, s); !strings.Contains(out.String(), want) {
 			t.Errorf("want %q in:\n%s", want, &out)
+		}
+	}
+}
+
+// VerifiedAt stays at the last verification that found everything.
+func TestStatusDoesNotDenyThatMessagesAreMissing(t *testing.T) {
+	for want, l := range map[string]monitor.WALStatus{
+		"3 messages are MISSING":                        {MissingMessages: 3},
+		"4 messages are MISSING":                        {MissingMessages: 4, RecoverableMessages: 1},
+		"5 pending messages are MISSING from the queue": {UnqueuedMessages: 5},
+	} {
+		l.VerifiedAt = time.Now()
+		var out strings.Builder
+		printStatus(&out, monitor.Status{WAL: l})
+		if !strings.Contains(out.String(), want) || strings.Contains(out.String(), "no messages missing") {
+			t.Errorf("want only %q in:\n%s", want, &out)
 		}
 	}
 }

@@ -145,3 +145,55 @@ func TestRestoreProcedureKeepsStoppedMessagesStopped(t *testing.T) {
 		})
 	})
 }
+
+// TestMissingMessagesProcedureReplacesLostMessages follows the manual after a restore has lost a
+// message of each of two nodes.
+func TestMissingMessagesProcedureReplacesLostMessages(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		pg := pgtest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
+		nodes := []*appliancetest.Node{c.Nodes[1], c.Nodes[2]}
+		submit := func(n *appliancetest.Node, key string) string {
+			status, r := n.Submit(`{"channel": "archive", "body": "b"}`, "Idempotency-Key", key)
+			if status != 202 {
+				t.Fatalf("submit with the key %s: got %d, want 202", key, status)
+			}
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			return r.ID
+		}
+		checkLookup := func(id string, want int) {
+			t.Helper()
+			if status, text := c.Nodes[3].Request("GET", "/v1/messages/"+id, ""); status != want {
+				t.Errorf("look up %s: got %d %s, want %d", id, status, text, want)
+			}
+		}
+
+		backup := pg.Backup()
+		lost := []string{submit(nodes[0], "key-0"), submit(nodes[1], "key-1")}
+		time.Sleep(150 * time.Second) // the WALs delete the stored messages
+		pg.Stop(pgtest.StopFast)
+		time.Sleep(failover.Target) // until the nodes have noticed
+		pg.RestoreFrom(backup)
+		acceptance.AwaitProblem(t, nodes[0], "POST /database/adopt", problem.ConfirmationRequired, "2 are lost")
+		must(t, "adopt the backup", nodes[0].Admin.TakeDatabaseOwnership(t.Context()))
+		time.Sleep(15 * time.Second)
+
+		for i, n := range nodes {
+			alerts := alertsNamed(t, n, "messages_missing")
+			if len(alerts) != 1 || !strings.Contains(alerts[0].Remediation, "new idempotency keys") {
+				t.Errorf("got the alerts %+v, want one that advises new idempotency keys", alerts)
+			}
+
+			checkLookup(submit(n, fmt.Sprint("key-", i)), 404)
+			checkLookup(lost[i], 404)
+			checkLookup(submit(n, fmt.Sprint("new-key-", i)), 200)
+
+			_, err := admin.Call[any](t.Context(), n.Admin.Client, "POST /verify/write-off?confirm=true", nil)
+			must(t, "write the message off", err)
+			appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert is resolved", func() bool {
+				return len(alertsNamed(t, n, "messages_missing")) == 0
+			})
+		}
+	})
+}
