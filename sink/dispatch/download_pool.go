@@ -1,6 +1,8 @@
 package dispatch
 
 import (
+	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -28,9 +30,14 @@ const (
 	numDownloadClasses
 )
 
-// initialDownloadLimit is how many concurrent requests an account's file servers are assumed to
-// handle. Failures do not lower the limit further, so that one dead server leaves room for others.
-const initialDownloadLimit = 16
+// initialDownloadLimits is how many concurrent requests an account's file servers are assumed to
+// handle. Only timeouts lower a limit further. Retries start low, because their downloads may have
+// failed by being too many, and a limit does not outlast the account's last cached delivery.
+var initialDownloadLimits = [numDownloadClasses]int{
+	downloadClassOrdinary: 16,
+	downloadClassCritical: 16,
+	downloadClassRetry:    2,
+}
 
 // nextShare returns the share that may start a download now, or nil if there is none.
 func (p *downloadPool) nextShare() *downloadShare {
@@ -72,7 +79,7 @@ func (q *deliverySubqueue) downloadShare() *downloadShare {
 		shares[class] = &downloadShare{
 			pool:  pool,
 			slots: slotShare{pool: &pool.slots},
-			limit: pace.NewConcurrencyLimit(initialDownloadLimit),
+			limit: pace.NewConcurrencyLimit(initialDownloadLimits[class]),
 		}
 	}
 	return shares[class]
@@ -153,11 +160,14 @@ func (s *downloadShare) start(q *deliverySubqueue, slots int) {
 
 // adaptLimit learns from a download that has ended, and still counts as in flight.
 func (s *downloadShare) adaptLimit(dl *download, timeout time.Duration) {
-	switch sink.OutcomeOf(dl.err) {
-	case sink.OutcomeSent:
+	endedAt := dl.startedAt.Add(dl.duration)
+	switch {
+	case dl.err == nil:
 		s.limit.RecordSuccess(dl.duration, s.inFlight, timeout)
-	case sink.OutcomeTemporaryFailure:
-		s.limit.RecordFailure(dl.startedAt, dl.startedAt.Add(dl.duration))
+	case errors.Is(dl.err, context.DeadlineExceeded):
+		s.limit.RecordTimeout(dl.startedAt, endedAt)
+	case dl.err.Outcome == sink.OutcomeTemporaryFailure:
+		s.limit.RecordFailure(dl.startedAt, endedAt)
 	}
 }
 

@@ -21,11 +21,12 @@ import (
 // baseline, a receiver whose response times vary widely gets only part of its capacity.
 type ConcurrencyLimit struct {
 	limit     float64
-	initial   int       // failures do not lower the limit below this value
+	initial   int       // only RecordTimeout lowers the limit below this value
 	loweredAt time.Time // when a failure last lowered the limit
 	// slowGrowthWindows is for how many more windows the limit grows slowly, because the receiver
 	// has just been overloaded.
 	slowGrowthWindows int
+	timedOutAfter     time.Duration // see RecordTimeout; 0 until it is called
 
 	baseline        time.Duration
 	baselineSamples int           // responses averaged into the first baseline
@@ -65,6 +66,10 @@ const (
 	// that the limit stays near the receiver's capacity for most of the time.
 	slowGrowthPerSuccess  = 0.1
 	slowGrowthWindowCount = 12
+	// After a timeout, slowGrowthPerSuccess also applies to responses that take more than this
+	// share of the timeout. Two doublings, which come before any feedback, could make them time
+	// out.
+	nearTimeoutShare = 0.25
 	// minUsedShare is how much of the limit must be in use for a success to say anything about it.
 	minUsedShare = 0.5
 )
@@ -164,6 +169,8 @@ func (l *ConcurrencyLimit) RecordSuccess(
 
 	switch isUsed := float64(inFlight) >= minUsedShare*l.limit; {
 	case !isUsed || l.trial.cuts > 0 || duration > l.toleratedDuration(timeout):
+	case l.timedOutAfter > 0 && duration > scale(l.timedOutAfter, nearTimeoutShare):
+		l.limit += slowGrowthPerSuccess
 	case l.limit < smallLimit:
 		l.limit++
 	case l.slowGrowthWindows > 0:
@@ -226,10 +233,21 @@ func (l *ConcurrencyLimit) endTrialAndTolerate(duration time.Duration) {
 // RecordFailure records a request that got no response, or was throttled. Requests that were in
 // flight together lower the limit only once.
 func (l *ConcurrencyLimit) RecordFailure(startedAt, now time.Time) {
+	l.lowerAfterFailure(startedAt, now, l.initial)
+}
+
+// RecordTimeout is like RecordFailure, but also goes below the initial limit, which may itself be
+// more than the receiver can serve in time.
+func (l *ConcurrencyLimit) RecordTimeout(startedAt, now time.Time) {
+	l.lowerAfterFailure(startedAt, now, 1)
+	l.timedOutAfter = now.Sub(startedAt)
+}
+
+func (l *ConcurrencyLimit) lowerAfterFailure(startedAt, now time.Time, floor int) {
 	if startedAt.Before(l.loweredAt) {
 		return
 	}
-	l.limit, l.loweredAt = max(shareAfterFailure*l.limit, min(l.limit, float64(l.initial))), now
+	l.limit, l.loweredAt = max(shareAfterFailure*l.limit, min(l.limit, float64(floor))), now
 	l.window, l.responsesToSkip, l.trial = responseWindow{}, 0, limitTrial{}
 }
 

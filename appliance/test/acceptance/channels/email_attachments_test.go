@@ -130,20 +130,41 @@ func TestInvoicesLeaveAtRelaysPace(t *testing.T) {
 	}
 }
 
-// The server has one worker, which also serves the requests that their clients have abandoned.
+// startOneWorker starts a file server that serves one request at a time, including those that their
+// clients have abandoned.
+func startOneWorker(t *testing.T, perFile time.Duration) *fileServer {
+	worker := make(chan struct{}, 1)
+	return startFileServer(t, func(http.ResponseWriter, *http.Request, int) bool {
+		worker <- struct{}{}
+		time.Sleep(perFile)
+		<-worker
+		return true
+	})
+}
+
+// startNarrowLink starts a file server whose responses share the bandwidth of one link.
+func startNarrowLink(t *testing.T, perFile time.Duration) *fileServer {
+	const packets = 20
+	link := make(chan struct{}, 1)
+	return startFileServer(t, func(w http.ResponseWriter, r *http.Request, _ int) bool {
+		for i := 0; i < packets && r.Context().Err() == nil; i++ {
+			link <- struct{}{}
+			time.Sleep(perFile / packets)
+			<-link
+
+			_, _ = io.WriteString(w, "packet")
+			_ = http.NewResponseController(w).Flush()
+		}
+		return true
+	})
+}
+
 // With all the requests that the account's slots allow, each would wait beyond its timeout.
 func TestInvoicesLeaveAtPaceOfSmallFileServer(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const count = 300
-		worker := make(chan struct{}, 1)
-		files := startFileServer(t, func(http.ResponseWriter, *http.Request, int) bool {
-			worker <- struct{}{}
-			time.Sleep(fileDelay)
-			<-worker
-			return true
-		})
-		relay := startSlowRelay(t, fakes.ConnLimit{}, nil)
+		files, relay := startOneWorker(t, fileDelay), startSlowRelay(t, fakes.ConnLimit{}, nil)
 		n := appliancetest.Start(t, withFileServers, acceptance.WithSMTPRelay(relay))
 
 		submitEmails(t, n, count, files.invoice)
@@ -152,6 +173,56 @@ func TestInvoicesLeaveAtPaceOfSmallFileServer(t *testing.T) {
 		if requests := files.requestCount(); requests != count {
 			t.Errorf("got %d downloads, want %d", requests, count)
 		}
+	})
+}
+
+// Even the initial number of downloads is too much for these servers. On the narrow link, not one of
+// them finishes in time. A short run has nothing in the cache while it waits for its retries.
+func TestInvoicesLeaveAlthoughFirstDownloadsOverloadFileServer(t *testing.T) {
+	testenv.SkipIfShort(t)
+	const perFile = 3 * time.Second
+	for name, start := range map[string]func(*testing.T, time.Duration) *fileServer{
+		"one worker": startOneWorker, "narrow link": startNarrowLink,
+	} {
+		for _, count := range []int{12, 200} {
+			t.Run(fmt.Sprint(name, "/", count), func(t *testing.T) {
+				acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+					files, relay := start(t, perFile), startSlowRelay(t, fakes.ConnLimit{}, nil)
+					n := appliancetest.Start(t, withFileServers, acceptance.WithSMTPRelay(relay))
+
+					submitEmails(t, n, count, files.invoice)
+					atHalfThePace := 2 * time.Duration(count) * perFile
+					awaitEmails(t, relay, count, time.Minute+atHalfThePace)
+
+					if files.requestCount() == count {
+						t.Error("no download has timed out")
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestInvoicesRegainRelaysPaceAfterFileServerHasHung(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const count = 1000
+		recovered := make(chan struct{})
+		files := startFileServer(t, func(_ http.ResponseWriter, r *http.Request, _ int) bool {
+			select {
+			case <-recovered:
+				return false
+			case <-r.Context().Done():
+				return true
+			}
+		})
+		relay := startSlowRelay(t, fakes.ConnLimit{}, nil)
+		n := appliancetest.Start(t, withFileServers, acceptance.WithSMTPRelay(relay))
+		submitEmails(t, n, count, files.invoice)
+		time.Sleep(2 * time.Minute)
+
+		close(recovered)
+		awaitEmails(t, relay, count, count*relayDelay/relayConnections+5*time.Second)
 	})
 }
 
