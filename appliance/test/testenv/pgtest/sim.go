@@ -8,7 +8,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -241,9 +240,14 @@ type lockWaitMonitor struct {
 	conn *pgconn.PgConn // nil until first use, and after an error
 }
 
-// isWaiting reports whether a backend waits for a lock that another backend holds.
+// isWaiting reports whether a backend waits for a lock that another backend holds. A deadlock does
+// not count: the server ends it after a real second, in which virtual time would race ahead.
 func (m *lockWaitMonitor) isWaiting(pid uint32) bool {
-	sql := "SELECT WHERE pg_blocking_pids(" + strconv.Itoa(int(pid)) + ") <> '{}'"
+	sql := fmt.Sprintf(`
+		WITH RECURSIVE blockers (pid) AS (
+			SELECT unnest(pg_blocking_pids(%[1]d))
+			UNION SELECT unnest(pg_blocking_pids(pid)) FROM blockers)
+		SELECT FROM blockers HAVING bool_and(pid <> %[1]d)`, pid)
 	if m.includesCommits.Load() {
 		sql += fmt.Sprintf(" OR (SELECT wait_event ~ '^WAL|Sync' FROM pg_stat_get_activity(%d))", pid)
 	}

@@ -65,3 +65,36 @@ func TestVirtualTimeAdvancesWhileCopyFromIsBlocked(t *testing.T) {
 		}
 	})
 }
+
+func TestDeadlockTakesNoVirtualTime(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		pg := StartPostgres(t, WithSetting("deadlock_timeout", "300ms"))
+		start := time.Now()
+
+		var wg sync.WaitGroup
+		var detectedAfter time.Duration
+		for first := range 2 {
+			conn, err := Connect(t.Context(), t, pg.URL())
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			wg.Go(func() {
+				defer conn.Close(t.Context())
+				for _, lock := range []int{first, 1 - first} {
+					time.Sleep(time.Second)
+					_, err := conn.Exec(t.Context(), "SELECT pg_advisory_lock($1)", lock)
+					if err != nil && strings.Contains(err.Error(), "deadlock detected") {
+						detectedAfter = time.Since(start)
+					}
+				}
+			})
+		}
+		wg.Wait()
+
+		// The victim may be in a pause of a millisecond, because it has blocked first.
+		if detectedAfter.Truncate(time.Second) != 2*time.Second {
+			t.Errorf("the deadlock was detected after %v, want 2s", detectedAfter)
+		}
+	})
+}
