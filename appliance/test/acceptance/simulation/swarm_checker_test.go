@@ -72,6 +72,8 @@ type storedMessage struct {
 	lookups       []lookup
 	callbacks     []receivedCallback
 	cancellations []cancellation // those that may have affected it
+	// wasCanceledLocally means that lookups lacks what canceledOnIsolatedNode excuses.
+	wasCanceledLocally bool
 }
 
 func newChecker(h *runHistory) *checker {
@@ -257,7 +259,25 @@ func (c *checker) indexObservations() {
 			m.acknowledgedAt = m.parent.acknowledgedAt
 		}
 		m.cancellations = filter(c.swarm.cancellations, func(x cancellation) bool { return c.mayCancel(x, m) })
+
+		lookupCount := len(m.lookups)
+		m.lookups = slices.DeleteFunc(m.lookups, func(l lookup) bool { return c.showsLocalCancellation(m, l) })
+		m.wasCanceledLocally = len(m.lookups) < lookupCount
 	}
+}
+
+// showsLocalCancellation reports whether a lookup shows the effect of a failed cancellation, which
+// only a node without the others and without the database knew of.
+func (c *checker) showsLocalCancellation(m *storedMessage, l lookup) bool {
+	if !l.is("canceled") || m.is("canceled") {
+		return false
+	}
+
+	isIsolated := c.isolationsByNode[nodeOf(m.ID)].anyOverlaps
+	return isIsolated(l.start, l.end) && slices.ContainsFunc(m.cancellations, func(x cancellation) bool {
+		hasFailed := x.status/100 != 4 && !x.isComplete
+		return hasFailed && isIsolated(x.start, x.end) && !x.start.After(l.end)
+	})
 }
 
 func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
@@ -420,7 +440,8 @@ func (c *checker) viewOfSender(r vendorRequest, delay time.Duration) period {
 func (c *checker) lifetime(m *storedMessage, delay time.Duration) period {
 	end := m.FailedAt
 	if end.IsZero() {
-		end = c.latestEffect(period{m.AcceptedAt, m.ExpiresAt}) // a fault can keep it from expiring
+		// A fault can keep it from expiring.
+		end = c.latestEffect(period{m.AcceptedAt, m.ExpiresAt.Add(maxExpiryDelay)})
 	}
 	return period{c.viewAt(m.AcceptedAt, delay).start, end.Add(clockSlack)}
 }

@@ -167,7 +167,7 @@ type resend struct {
 	id string // of the new message
 }
 
-// endpointRecovery is a request to resend what an endpoint has missed.
+// endpointRecovery is the series of requests that resends what an endpoint has missed.
 type endpointRecovery struct {
 	period
 	endpointID string

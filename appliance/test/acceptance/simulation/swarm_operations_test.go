@@ -438,22 +438,24 @@ func (a *actor) recoverRandomEndpoint() {
 	a.exclusively("recovery of "+e.id, func() { a.recoverEndpoint(e, false) })
 }
 
+// recoverEndpoint follows the cursor to the last page, and records all pages as one recovery.
 func (a *actor) recoverEndpoint(e endpoint, isLast bool) {
 	request := struct {
 		Since  time.Time `json:"since"`
 		Cursor string    `json:"cursor,omitzero"`
 	}{Since: sim.StartTime}
 
+	start := time.Now()
 	for {
-		response := a.call("POST /v1/endpoints/"+e.id+"/resend", request)
 		var result struct {
 			NextCursor string `json:"next_cursor"`
 		}
-		response.decode(&result)
-		recovery := endpointRecovery{response.period, e.id, isLast && response.succeeded()}
-		a.record(func(h *swarmHistory) { h.recoveries = append(h.recoveries, recovery) })
+		succeeded := a.call("POST /v1/endpoints/"+e.id+"/resend", request).decode(&result)
 
-		if request.Cursor = result.NextCursor; request.Cursor == "" {
+		request.Cursor = result.NextCursor
+		if request.Cursor == "" {
+			recovery := endpointRecovery{since(start), e.id, isLast && succeeded}
+			a.record(func(h *swarmHistory) { h.recoveries = append(h.recoveries, recovery) })
 			return
 		}
 	}

@@ -428,6 +428,11 @@ var (
 		promise{detailsPage, "Such a late STOP can undo a START that has reached another node."},
 		"The store keeps no time of a START. In doubt, the person stays opted out.",
 	}
+	canceledOnIsolatedNode = &exception{
+		"an isolated node shows a cancellation that has failed",
+		promise{detailsPage, "can show `canceled` and `final` after a cancellation that failed"},
+		"The node cannot know that another has stored its replica. The client got no 200, and repeats the request.",
+	}
 	retriedAfterReport = &exception{
 		"WhatsApp's temporary failure is retried after a cancellation",
 		promise{campaignsPage, "for it later, Forebay still retries it."},
@@ -440,7 +445,7 @@ var exceptions = []*exception{
 	firstCanceledDespiteConflict, retriedBetweenCancellations, queueOfReplacedNodeMissed, retryRejectedByOtherNode,
 	pacedAttemptFinished, callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
 	retriedOnResumption, onlyOneCopyCanceled, otherCopyDelivered, suppressedInFlight, retriedAfterReport,
-	outcomeRecordedLate, reportMissedInOutage, lateStopUndoesStart,
+	outcomeRecordedLate, reportMissedInOutage, lateStopUndoesStart, canceledOnIsolatedNode,
 }
 
 // The rest of this file makes the controls.

@@ -149,6 +149,8 @@ func (c *checker) checkMaybeSentHasCause() {
 
 func (c *checker) checkFinal() {
 	for _, m := range c.messages {
+		c.excuse(canceledOnIsolatedNode, m.wasCanceledLocally)
+
 		for _, state := range m.states() {
 			if !state.Final || state.end.IsZero() {
 				continue
