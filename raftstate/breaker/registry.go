@@ -250,6 +250,7 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	}
 
 	previousPhase, previousFailedProbes := s.Phase, s.FailedProbes
+	previouslyBlockedUntil := s.BlockedUntil
 	var policy Policy
 	if outcome >= OutcomeFailure { // only a failure needs the policy, which lists the members
 		policy = reg.policy()
@@ -283,7 +284,10 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		return
 	}
 	reg.markServiceChangedLocked(s)
-	if s.RemainingBlockTime(now) == 0 || s.mayProbeEarly(now) {
+
+	// Whoever asked during a probe was told to wait for its timeout, which can exceed the backoff.
+	endsSooner := s.BlockedUntil.Before(previouslyBlockedUntil)
+	if endsSooner || s.RemainingBlockTime(now) == 0 || s.mayProbeEarly(now) {
 		reg.notifySubscriberLocked(s)
 	}
 }

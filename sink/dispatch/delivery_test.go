@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"forebay/appliance/test/testenv"
+	"forebay/raftstate/breaker"
 	"forebay/sink"
 	"forebay/sink/channel/simulated"
 	"forebay/sink/dispatch"
@@ -272,6 +273,40 @@ func TestMessagesWaitWhileHostBreakerIsOpen(t *testing.T) {
 		if arrivedCount, repeated := channel.countAcceptedAndDuplicated(); arrivedCount != 1001 || repeated != 0 {
 			t.Errorf("%d arrived after the host recovered, %d of them repeatedly; want 1001 and 0",
 				arrivedCount, repeated)
+		}
+	})
+}
+
+// A message that meets a probe in flight must not wait for that probe's timeout. The probe's own
+// message may be the only other one, and fail for good.
+func TestMessageProbesAfterBackoffThatIsShorterThanTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		channel.setHandler(func(context.Context, *sink.Delivery) error {
+			time.Sleep(time.Second)
+			return unreachableServiceError()
+		})
+		settings := webhookSettings(channel)
+		settings.MaxAttempts = 1
+		breakers := newBreakersWithSettings(breaker.Settings{
+			FailureThreshold: 1, Timeout: 30 * time.Second, RecoveryTime: 2 * time.Second,
+		})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
+		defer h.stop()
+
+		queue.insert(true, newWebhook("a", "opens", 0))
+		time.Sleep(5 * time.Second)
+		queue.insert(true, newWebhook("a", "probes", 0))
+		time.Sleep(500 * time.Millisecond)
+		queue.insert(true, newWebhook("a", "waits", 0))
+		time.Sleep(500 * time.Millisecond)
+		channel.setHandler(nil)
+
+		// The failed probe has doubled the backoff.
+		time.Sleep(4 * time.Second)
+		synctest.Wait()
+		if arrivedCount, _ := channel.countAcceptedAndDuplicated(); arrivedCount != 1 {
+			t.Errorf("%d messages have arrived at the end of the backoff, want 1", arrivedCount)
 		}
 	})
 }
