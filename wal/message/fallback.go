@@ -78,7 +78,8 @@ const (
 
 // DecideFallback returns the decision for a message that has a fallback.
 func (r *Record) DecideFallback() FallbackDecision {
-	hasOptedOut := r.Error.IsOptOut() ||
+	hasComplained := r.Error != nil && r.Error.Code == ReasonComplaint
+	hasOptedOut := r.Error.IsOptOut() || hasComplained ||
 		(r.Status == Suppressed && !r.Error.isSuppressedForBounce())
 	switch {
 	case r.Status.IsPending(), r.Status == Sent && r.ExpectsReport():

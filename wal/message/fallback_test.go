@@ -24,6 +24,19 @@ func TestSentCountsAsArrivedOnlyWithoutDeliveryReports(t *testing.T) {
 	}
 }
 
+// A complaint can come while the email still waits for a retry, after an attempt without a response.
+func TestComplaintCancelsFallbackUnlessCritical(t *testing.T) {
+	for priority, want := range map[Priority]FallbackDecision{Normal: CancelFallback, Critical: SendFallback} {
+		r := Record{
+			Message: Message{Channel: ChannelEmail, Priority: priority},
+			State:   State{Status: Undelivered, Error: &Failure{Code: ReasonComplaint}},
+		}
+		if got := r.DecideFallback(); got != want {
+			t.Errorf("%v: got %v, want %v", priority, got, want)
+		}
+	}
+}
+
 func TestFallbackInheritsThePriority(t *testing.T) {
 	for p := range Priority(NumPriorities) {
 		first := Record{Message: Message{Priority: p, Fallback: &Message{}}}
