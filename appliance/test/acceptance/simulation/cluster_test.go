@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -51,6 +52,7 @@ type testCluster struct {
 	random   *rand.Rand
 	network  *sim.Network
 	nodeIDs  []uint16
+	lostNode atomic.Uint32    // the node that never returns, or 0
 	postgres *pgtest.Postgres // nil for a single node, which uses the embedded store
 	certsDir string
 	configs  map[uint16]config.Config
@@ -71,6 +73,11 @@ func newTestCluster(t *testing.T, seed uint64, nodeIDs []uint16) *testCluster {
 }
 
 func (c *testCluster) isSingleNode() bool { return len(c.nodeIDs) == 1 }
+
+// remainingNodes returns the nodes that are running or will return. Any goroutine may call it.
+func (c *testCluster) remainingNodes() []uint16 {
+	return filter(c.nodeIDs, func(n uint16) bool { return uint32(n) != c.lostNode.Load() })
+}
 
 // configureNodes prepares the nodes and their database. It starts no node.
 func (c *testCluster) configureNodes(options ...appliancetest.Option) {
@@ -226,12 +233,13 @@ func allAreVoters(s monitor.Status) bool {
 
 func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
-	c.awaitStatus("all nodes are healthy", c.nodeIDs, func(s monitor.Status) bool {
+	c.awaitStatus("all nodes are healthy", c.remainingNodes(), func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.ForwardsViaPeers && s.WAL.OldestAgeSeconds < 1
 		// Also wait for the rate limiter to leave ModeLocalShare, which it uses while there is no
 		// quorum. The limiter can stay in that mode for up to a second after the node has a leader
 		// again.
-		rejoined := (c.isSingleNode() || allAreVoters(s)) && s.Limiter.Mode != limiter.ModeLocalShare
+		hasQuorum := c.isSingleNode() || allAreVoters(s) || (c.lostNode.Load() != 0 && s.Raft.Leader != 0)
+		rejoined := hasQuorum && s.Limiter.Mode != limiter.ModeLocalShare
 		return rejoined && s.Health != "unready" && drained && !s.WAL.LacksReplica
 	})
 }
@@ -310,7 +318,7 @@ func (c *testCluster) finishHistory() *runHistory {
 // countMissingMessages waits for the WALs to drain, and returns how many messages the nodes' own
 // verification then misses in the store.
 func (c *testCluster) countMissingMessages() (count uint64) {
-	for _, n := range c.nodeIDs {
+	for _, n := range c.remainingNodes() {
 		appliancetest.WaitUntilDrained(c.t, c.Nodes[n].Admin)
 		result, err := c.Nodes[n].Admin.Verify(c.t.Context(), time.Time{})
 		c.must("verify the sequence numbers", err)

@@ -38,6 +38,7 @@ type runHistory struct {
 	// diskLostAt maps a node ID to the last time that the node lost its disk without first draining
 	// its WAL.
 	diskLostAt map[uint16]time.Time
+	nodeLostAt time.Time // when a node failed that never returned; zero if none did
 	// Periods during which the database committed data that a failover then lost.
 	failovers periods
 	// memberRemovals are the periods in which a running node was not a member of the cluster.
@@ -110,7 +111,41 @@ func (p period) overlaps(other period) bool {
 	return !p.start.After(other.end) && !other.start.After(p.end)
 }
 
+func (p period) duration() time.Duration { return p.end.Sub(p.start) }
+
+func (p period) extendedBy(d time.Duration) period { return period{p.start, p.end.Add(d)} }
+
 type periods []period
+
+func (ps periods) sorted() periods {
+	return slices.SortedFunc(slices.Values(ps), func(a, b period) int { return a.start.Compare(b.start) })
+}
+
+// merged returns periods that cover the same time, are in order, and do not overlap.
+func (ps periods) merged() (result periods) {
+	for _, p := range ps.sorted() {
+		if last := len(result) - 1; last >= 0 && result[last].overlaps(p) {
+			result[last].end = latest(result[last].end, p.end)
+		} else {
+			result = append(result, p)
+		}
+	}
+	return result
+}
+
+// longestGapIn returns the longest part of whole that none of the periods covers.
+func (ps periods) longestGapIn(whole period) (longest period) {
+	covered := append(periods(filter(ps, whole.overlaps)), period{whole.end, whole.end})
+
+	start := whole.start
+	for _, p := range covered.merged() {
+		if gap := (period{start, p.start}); gap.duration() > longest.duration() {
+			longest = gap
+		}
+		start = p.end
+	}
+	return longest
+}
 
 func (ps periods) anyContains(t time.Time) bool { return ps.anyOverlaps(t, t) }
 

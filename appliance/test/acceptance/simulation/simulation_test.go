@@ -14,10 +14,14 @@
 //
 //	swarm_plan_test.go        the limits, each account's features, and the messages
 //	swarm_operations_test.go  what applications, people and operators do
-//	swarm_vendors_test.go     the stand-ins for providers and receivers
+//	swarm_vendors_test.go     the stand-ins for providers and receivers; the relay is in swarm_relay_test.go
 //	swarm_history_test.go     what all of them have observed
 //	swarm_rules_test.go       each promise with its check and its control, and the known exceptions
 //	swarm_checker_test.go     what the checks in swarm_*_checks_test.go have in common
+//	swarm_waits_test.go       when messages have waited, and the reasons that the manual accepts
+//
+// A swarm ends with healing: the faults end, the stand-ins accept everything, and whatever is
+// pending must arrive. Half of the messages have a TTL that outlasts the run.
 //
 // The seed determines the workload, and the faults with their order, targets and durations. The Go
 // scheduler and Raft's election timers are not seeded, so reproducing a failure that depends on a

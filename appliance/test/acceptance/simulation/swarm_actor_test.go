@@ -37,6 +37,8 @@ func (s *swarm) newActor(account *swarmAccount, random *rand.Rand) *actor {
 	return &actor{swarm: s, account: account, random: rand.New(rand.NewPCG(random.Uint64(), 0))}
 }
 
+func (a *actor) pickNode() uint16 { return pick(a.random, a.cluster.remainingNodes()) }
+
 func mustMarshal(value any) []byte {
 	text, err := json.Marshal(value)
 	if err != nil {
@@ -57,7 +59,7 @@ func (a *actor) call(route string, body any, headers ...string) apiResponse {
 		content = mustMarshal(body)
 	}
 	method, path, _ := strings.Cut(route, " ")
-	url := "http://" + apiAddress(pick(a.random, a.cluster.nodeIDs)) + path
+	url := "http://" + apiAddress(a.pickNode()) + path
 	req, _ := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(content))
 	req.GetBody = nil // otherwise net/http may repeat the request, unknown to the history
 
@@ -130,7 +132,7 @@ func (a *actor) callAdmin(node uint16, route string, body, result any) error {
 // administer repeats a request to the admin API of random nodes until it succeeds.
 func (a *actor) administer(route string, body, result any) error {
 	for start := time.Now(); ; {
-		err := a.callAdmin(pick(a.random, a.cluster.nodeIDs), route, body, result)
+		err := a.callAdmin(a.pickNode(), route, body, result)
 		if err == nil || time.Since(start) > maxRetryTime || !sleep(a.cluster.t.Context(), time.Second) {
 			return err
 		}

@@ -9,12 +9,15 @@ import (
 	"time"
 
 	"forebay/appliance/test/testenv/sim"
+	"forebay/raftstate/failover"
 	"forebay/wal/message"
 )
 
 const (
 	// propagationDelay is how long a change may take to reach every node.
 	propagationDelay = time.Second
+	// recordingDelay is how long a node takes to store an outcome or a report.
+	recordingDelay = 200 * time.Millisecond
 	// clockSlack covers the rounding of Forebay's timestamps to milliseconds.
 	clockSlack = 5 * time.Millisecond
 )
@@ -34,8 +37,15 @@ type checker struct {
 	byID          map[string]*storedMessage
 	submissionsOf map[*plannedMessage][]submissionAttempt
 	changesOf     map[setting][]settingChange
+	requestsAt    map[service][]vendorRequest // including callbacks and downloads, in order of arrival
+	downloadsOf   map[*plannedMessage][]vendorRequest
+	endpointNames map[string]string // by ID
 	// orphans are the requests that belong to no stored message.
 	orphans []vendorRequest
+
+	// These are filled as the checks need them; see swarm_waits_test.go.
+	waits          []wait
+	periodsByQueue map[periodsKey]periods
 
 	verdict verdict // of the rule that is being checked
 }
@@ -70,8 +80,8 @@ type storedMessage struct {
 	requests      []vendorRequest
 	reports       []deliveryReport
 	lookups       []lookup
-	callbacks     []receivedCallback
-	cancellations []cancellation // those that may have affected it
+	callbacks     []receivedCallback // about its status
+	cancellations []cancellation     // those that may have affected it
 	// wasCanceledLocally means that lookups lacks what canceledOnIsolatedNode excuses.
 	wasCanceledLocally bool
 }
@@ -80,6 +90,8 @@ func newChecker(h *runHistory) *checker {
 	c := &checker{
 		runHistory: h, isCluster: h.swarm.nodeCount > 1, byID: map[string]*storedMessage{},
 		submissionsOf: map[*plannedMessage][]submissionAttempt{}, changesOf: map[setting][]settingChange{},
+		requestsAt: map[service][]vendorRequest{}, downloadsOf: map[*plannedMessage][]vendorRequest{},
+		endpointNames: map[string]string{}, periodsByQueue: map[periodsKey]periods{},
 	}
 	c.crashes = slices.DeleteFunc(slices.Clone(h.faults), func(fault period) bool {
 		return h.gracefulStops.anyContains(fault.start)
@@ -87,6 +99,7 @@ func newChecker(h *runHistory) *checker {
 
 	c.indexMessages()
 	c.indexRequests()
+	c.indexServices()
 	c.indexObservations()
 	c.indexChanges()
 	return c
@@ -204,6 +217,24 @@ func (c *checker) indexRequests() {
 	}
 }
 
+func (c *checker) indexServices() {
+	requests := slices.Concat(c.swarm.requests, c.swarm.downloads)
+	for _, callback := range c.swarm.callbacks {
+		requests = append(requests, callback.vendorRequest)
+	}
+	slices.SortStableFunc(requests, byStart)
+	for _, r := range requests {
+		c.requestsAt[r.service] = append(c.requestsAt[r.service], r)
+	}
+
+	for _, r := range c.swarm.downloads {
+		c.downloadsOf[r.message] = append(c.downloadsOf[r.message], r)
+	}
+	for name, e := range c.swarm.endpoints {
+		c.endpointNames[e.id] = name
+	}
+}
+
 // destinationOf returns the field "to" of a webhook, and "" for any other request.
 func (c *checker) destinationOf(r vendorRequest) string {
 	if r.route != routeURL {
@@ -249,7 +280,7 @@ func (c *checker) indexObservations() {
 		}
 	}
 	for _, callback := range c.swarm.callbacks {
-		if m := c.byID[callback.Data.ID]; m != nil {
+		if m := c.byID[callback.Data.ID]; m != nil && callback.isStatus() {
 			m.callbacks = append(m.callbacks, callback)
 		}
 	}
@@ -288,7 +319,12 @@ func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
 		target := c.original(x.id)
 		return target != nil && (target == m || target == m.parent)
 	}
-	return x.reference == "" || x.reference == m.planned.submittedAs().fields.ClientRef
+
+	reference := m.planned.submittedAs().fields.ClientRef
+	if m.planned.route == routeEvent && m.ResendOf != "" && m.isToEndpoint() {
+		reference = m.ClientRef // a delivery has none of its own, and so its resend may have none
+	}
+	return x.reference == "" || x.reference == reference
 }
 
 // indexChanges collects the changes that people have made, and those that follow from what the
@@ -312,7 +348,7 @@ func (c *checker) indexChanges() {
 			account := r.message.account.name
 			// The response is ignored if a report about an earlier attempt has settled the message.
 			m := c.byID[r.id]
-			isCertain := c.isCalm(untilStored) && m != nil && m.is("failed")
+			isCertain := !r.isInterrupted && c.isCalm(untilStored) && m != nil && m.is("failed")
 			add(untilStored, setting{settingUnsubscribe, account, r.recipients[0]}, on, isCertain)
 			add(untilStored, setting{settingBounce, account, r.recipients[0]}, "", false)
 		}
@@ -321,9 +357,15 @@ func (c *checker) indexChanges() {
 		}
 	}
 
+	for _, report := range c.swarm.reports {
+		if entry, m := c.suppressionAfter(report); m != nil {
+			add(report.period, entry, on, !c.mayBeErased(m))
+		}
+	}
+
 	for _, account := range c.swarm.plan.accounts {
-		for _, k := range c.swarm.keywords {
-			isStop := k.word == "STOP"
+		for _, k := range c.swarm.keywords() {
+			isStop := k.text == "STOP"
 			isCertain := !isStop || c.hasTexted(account, k)
 			add(k.period, setting{settingStop, account.name, k.phoneNumber}, switchValue(isStop), isCertain)
 		}
@@ -347,9 +389,25 @@ func (c *checker) indexChanges() {
 	}
 }
 
+// suppressionAfter returns the entry that a report adds, and its email. That is nil for any other report.
+func (c *checker) suppressionAfter(report deliveryReport) (setting, *plannedMessage) {
+	m := report.message
+	if m.route != routeEmail || isFullAddress(m.recipients[0]) {
+		return setting{}, nil
+	}
+
+	entry := setting{settingComplaint, m.account.name, m.recipients[0]}
+	if report.status == reportFailed {
+		entry.name = settingBounce
+	} else if m.fields.Unsubscribe {
+		entry.name = settingBulkEmail
+	}
+	return entry, m
+}
+
 // hasTexted reports whether the store certainly knew that the account had sent to the person who
 // replied.
-func (c *checker) hasTexted(account *accountPlan, k keyword) bool {
+func (c *checker) hasTexted(account *accountPlan, k reply) bool {
 	return slices.ContainsFunc(c.messages, func(m *storedMessage) bool {
 		return m.planned.account == account && slices.ContainsFunc(m.requests, func(r vendorRequest) bool {
 			isToPerson := r.route == routeSMS && r.recipients[0] == k.phoneNumber && r.gotResponse(responseAccepted)
@@ -440,8 +498,11 @@ func (c *checker) viewOfSender(r vendorRequest, delay time.Duration) period {
 func (c *checker) lifetime(m *storedMessage, delay time.Duration) period {
 	end := m.FailedAt
 	if end.IsZero() {
-		// A fault can keep it from expiring.
-		end = c.latestEffect(period{m.AcceptedAt, m.ExpiresAt.Add(maxExpiryDelay)})
+		// A fault can keep it from expiring, until its queue has an owner again.
+		end = m.ExpiresAt.Add(maxExpiryDelay)
+		if faultEnd := c.latestEffect(period{m.AcceptedAt, end}); faultEnd.After(end) {
+			end = faultEnd.Add(failover.QueueTakeover)
+		}
 	}
 	return period{c.viewAt(m.AcceptedAt, delay).start, end.Add(clockSlack)}
 }
@@ -476,6 +537,10 @@ func (m *storedMessage) isToEndpoint() bool { return strings.HasPrefix(m.To, "ep
 
 func (m *storedMessage) isCritical() bool { return m.Priority == "critical" }
 
+func (m *storedMessage) hasOptedOut() bool {
+	return m.Error.Code == "opted_out" || m.Error.Code == "complaint"
+}
+
 // endedBefore reports whether Forebay's own timestamps say that a webhook had ended by then.
 func (m *storedMessage) endedBefore(t time.Time) bool {
 	end := cmp.Or(m.FailedAt, m.DeliveredAt)
@@ -492,7 +557,7 @@ func (m *storedMessage) wasAcknowledgedBefore(t time.Time) bool {
 func (m *storedMessage) states() (states []lookup) {
 	states = slices.Clone(m.lookups)
 	for _, callback := range m.callbacks {
-		states = append(states, lookup{period{end: callback.at}, callback.Data})
+		states = append(states, lookup{period{end: callback.start}, callback.Data.messageView})
 	}
 	return append(states, lookup{messageView: m.messageView})
 }
@@ -572,7 +637,7 @@ func (c *checker) describe(planned *plannedMessage) string {
 		}
 	}
 
-	owners := []string{"", planned.account.name, string(planned.route)}
+	owners := []string{"", planned.account.name, string(planned.account.serviceOf(planned.route))}
 	for _, m := range c.messages {
 		if m.planned.submittedAs() != planned {
 			continue
@@ -585,7 +650,8 @@ func (c *checker) describe(planned *plannedMessage) string {
 			add(l.period, "%s is shown as %s", m.ID, l.state())
 		}
 		for _, callback := range m.callbacks {
-			add(at(callback.at), "%s has a callback at %s: %s", m.ID, callback.receiver, callback.Data.state())
+			add(callback.period, "%s has a callback at %s (%s): %s",
+				m.ID, callback.receiver(), callback.response, callback.Data.state())
 		}
 		for _, x := range m.cancellations {
 			add(x.period, "%s may be canceled by %q: %d (complete %v)", m.ID, x.id+x.reference, x.status, x.isComplete)
@@ -605,11 +671,15 @@ func (c *checker) describe(planned *plannedMessage) string {
 			add(e.period, "%s is erased (succeeded %v)", e.address, e.succeeded)
 		}
 	}
-	for _, outage := range c.swarm.outages {
-		if slices.Contains(owners, string(outage.provider)) {
-			add(outage.period, "%s has an outage: %s", outage.provider, outage.cause)
+	for _, o := range c.swarm.outages {
+		if slices.Contains(owners, string(o.service)) {
+			add(o.period, "%s has an outage: %s", o.service, o.failure)
 		}
 	}
+	for _, r := range slices.Concat(c.downloadsOf[planned], c.downloadsOf[planned.fallback]) {
+		add(r.period, "the file of %s is downloaded: %s (interrupted %v)", r.text, r.response, r.isInterrupted)
+	}
+	add(at(c.swarm.healedAt), "everything is healed")
 	for _, fault := range c.faults {
 		add(fault, "a fault is injected")
 	}

@@ -29,14 +29,46 @@ func (c *checker) checkCancellationStopsAttempts() {
 			)
 			isForAccount := x.id == "" && x.reference == ""
 			holds := len(c.requestsAfter(m, x.end)) == 0 ||
-				c.excuse(retriedAfterReport, len(m.reportsOf(reportTemporary)) > 0 && !wasCanceled) ||
+				c.excuse(retriedAfterReport, c.mayBeRequeuedAfter(m.ID, x.period) && !wasCanceled) ||
 				c.excuse(onlyOneCopyCanceled, c.mayMissOtherCopy(x)) ||
 				c.excuse(suppressedInFlight, m.hasBeen("suppressed")) ||
 				c.excuse(queueOfReplacedNodeMissed, isForAccount && c.mayAwaitTakeover(x.period)) ||
-				c.excuse(pacedAttemptFinished, isForAccount && !wasCanceled && c.mayHaveAwaitedPacer(m, x.end))
+				c.excuse(attemptInFlightFinished, isForAccount && !wasCanceled && c.mayFinishAttempt(m, x))
 			c.expectOf(m, holds, "was sent after its cancellation at %s", clock(x.end))
 		}
 	}
+}
+
+// mayBeRequeuedAfter reports whether a message may have been sent when it was stopped, and was then
+// queued again by a report. That excludes a message that was stopped while it was queued.
+func (c *checker) mayBeRequeuedAfter(id string, stop period) bool {
+	var lastSent vendorRequest
+	for _, r := range c.requestsAt[service(routeWhatsApp)] {
+		if r.id == id && !r.start.After(stop.end) {
+			lastSent = r
+		}
+	}
+	if !lastSent.wentOut() {
+		return false
+	}
+
+	// A report takes effect when it is acknowledged, or else together with the attempt's outcome.
+	isInFlight := c.latestEffect(lastSent.extendedBy(recordingDelay)).After(stop.start)
+	reports := filter(c.swarm.reports, func(r deliveryReport) bool {
+		return r.messageID == id && r.status == reportTemporary && !r.start.Before(lastSent.start)
+	})
+	wasQueued := slices.ContainsFunc(reports, func(r deliveryReport) bool {
+		return c.latestEffect(r.extendedBy(recordingDelay)).Before(stop.start)
+	})
+	return len(reports) > 0 && (isInFlight || !wasQueued)
+}
+
+// mayFinishAttempt reports whether the message's requests after x may belong to an attempt that had
+// begun before, or repeat one whose outcome a crash has lost.
+func (c *checker) mayFinishAttempt(m *storedMessage, x cancellation) bool {
+	return c.mayHaveAwaitedPacer(m, x.end) || slices.ContainsFunc(m.requests, func(r vendorRequest) bool {
+		return r.overlaps(x.period) && c.mayHaveCrashed(r)
+	})
 }
 
 // mayHaveAwaitedPacer reports whether the message's only request after t may belong to an attempt that
@@ -75,7 +107,7 @@ func (c *checker) checkCancellationResponses() {
 		}
 
 		holds := x.status != http.StatusNotFound ||
-			c.excuse(deliveryNotYetStored, m.Event != "") ||
+			c.excuse(deliveryNotYetStored, m.Event != "" && c.mayBeUnstored(m.parent, x.start)) ||
 			c.excuse(notFoundOnRemovedNode, c.memberRemovals.anyOverlaps(x.start, x.end))
 		c.expectOf(m, holds, "was not found by a cancellation at %s", clock(x.start))
 
@@ -96,6 +128,13 @@ func (c *checker) checkCancellationResponses() {
 			c.expectOf(m, holds, "could not be canceled again at %s", clock(x.start))
 		}
 	}
+}
+
+// mayBeUnstored reports whether an event may still have been only in a WAL.
+func (c *checker) mayBeUnstored(event *storedMessage, t time.Time) bool {
+	wasStored := slices.ContainsFunc(event.lookups, func(l lookup) bool { return l.is("stored") && l.end.Before(t) })
+	storedBy := c.latestEffect(period{event.AcceptedAt, event.AcceptedAt.Add(propagationDelay)})
+	return !wasStored && (!t.After(storedBy) || c.mayAwaitTakeover(period{t, t}))
 }
 
 func (c *checker) checkCanceledHasCause() {
@@ -135,33 +174,11 @@ func (c *checker) checkCampaignStops() {
 					return x.overlaps(period{r.start, r.end.Add(propagationDelay)})
 				})
 				holds := len(c.requestsAfter(m, stoppedAt)) == 0 ||
-					c.excuse(retriedAfterReport, len(m.reportsOf(reportTemporary)) > 0) ||
+					c.excuse(retriedAfterReport, c.mayBeRequeuedAfter(m.ID, x.period)) ||
 					c.excuse(suppressedInFlight, m.hasBeen("suppressed")) ||
 					c.excuse(retriedBetweenCancellations, wasInFlight && !x.isComplete)
 				c.expectOf(m, holds, "was sent after its campaign was stopped at %s", clock(x.end))
 			}
-		}
-	}
-}
-
-// checkSmallCancellationHoldsNothing looks at the messages that a cancellation has missed, because they
-// were in flight. A pause would keep them, and their account's other retries, waiting.
-func (c *checker) checkSmallCancellationHoldsNothing() {
-	for _, m := range c.messages {
-		if !m.planned.hasLongUsedReference || len(m.requests) == 0 || m.isResend() {
-			continue
-		}
-
-		r := m.requests[0]
-		wait := period{r.end, m.ExpiresAt}
-		hasCampaign := slices.ContainsFunc(c.messages, func(other *storedMessage) bool {
-			return other.planned.isCampaign && other.planned.route == r.route
-		})
-		mayBeDelayed := hasCampaign || c.swarm.plan.providerRate > 0 || c.hadOutage(r.route, wait) ||
-			c.mayBe(setting{name: settingSuspended, owner: m.planned.account.name}, on, wait) ||
-			!c.isCalm(period{m.AcceptedAt, m.ExpiresAt})
-		if r.gotResponse(responseTemporary) && !mayBeDelayed {
-			c.expectOf(m, len(m.requests) > 1 || !m.is("expired"), "was neither canceled nor retried")
 		}
 	}
 }
@@ -171,6 +188,8 @@ func blocks(name settingName, m *plannedMessage, isCritical bool) bool {
 	switch name {
 	case settingStop:
 		return m.route.isSMS()
+	case settingBulkEmail:
+		return m.fields.Unsubscribe
 	case settingUnsubscribe:
 		return !isCritical
 	default:
@@ -192,7 +211,7 @@ func (c *checker) mayBeSuppressed(m *storedMessage, address string, names ...set
 	life.end = life.end.Add(propagationDelay) // it is pending in the store until its outcome is recorded
 
 	return slices.ContainsFunc(names, func(name settingName) bool {
-		hasBounced := name == settingBounce && strings.HasPrefix(address, "gone")
+		hasBounced := name == settingBounce && isGoneAddress(address)
 		entry := setting{name, m.planned.account.name, address}
 		mayExist := hasBounced || c.mayBe(entry, on, life)
 		return mayExist && blocks(name, m.planned, m.isCritical())
@@ -247,8 +266,8 @@ func (c *checker) checkKeywords() {
 // mayHaveDeferredStop reports whether a node may have kept a person's STOP for later, because a
 // fault kept it from the store.
 func (c *checker) mayHaveDeferredStop(phoneNumber string) bool {
-	return slices.ContainsFunc(c.swarm.keywords, func(k keyword) bool {
-		return k.phoneNumber == phoneNumber && k.word == "STOP" && !c.isCalm(k.period)
+	return slices.ContainsFunc(c.swarm.keywords(), func(k reply) bool {
+		return k.phoneNumber == phoneNumber && k.text == "STOP" && !c.isCalm(k.period)
 	})
 }
 
@@ -326,8 +345,9 @@ func (c *checker) checkErasedAreGone() {
 			c.expectOf(m, !isErased(m.planned), "is still stored after its erasure")
 		}
 		for _, callback := range c.swarm.callbacks {
-			if callback.Data.To == e.address && callback.Data.AcceptedAt.Add(propagationDelay).Before(e.start) {
-				isLate := callback.at.After(c.latestEffect(e.period))
+			if callback.isStatus() && callback.Data.To == e.address &&
+				callback.Data.AcceptedAt.Add(propagationDelay).Before(e.start) {
+				isLate := c.earliestDeparture(callback.vendorRequest).After(c.latestEffect(e.period))
 				c.expect(!isLate, c.swarm.messages[callback.Data.Metadata["text"]],
 					"%s has a callback after its erasure", callback.Data.ID)
 			}
@@ -449,7 +469,7 @@ func (c *checker) checkDeletion() {
 	for _, callback := range c.swarm.callbacks {
 		if callback.Account == deletion.account {
 			c.expect(
-				callback.receiver != successorReceiver,
+				callback.receiver() != successorReceiver,
 				nil,
 				"the new account got a callback for %s",
 				callback.Data.ID,
@@ -461,7 +481,7 @@ func (c *checker) checkDeletion() {
 	for _, r := range c.swarm.requests {
 		if r.message.account.name == deletion.account && c.swarm.plan.deletionPolicy == "cancel" {
 			// Such a report can come after the cancellation, and before its node knows of the deletion.
-			wasRequeued := c.hasTemporaryReportBy(r.id, knownAt)
+			wasRequeued := c.mayBeRequeuedAfter(r.id, deletion.period) && c.hasTemporaryReportBy(r.id, knownAt)
 			holds := !r.start.After(deletion.end) || c.excuse(retriedAfterReport, wasRequeued)
 			c.expect(holds, r.message, "%s was sent after its account was deleted", r.id)
 		}

@@ -1,20 +1,16 @@
 package simulation
 
 import (
+	"cmp"
+	"net/http"
 	"slices"
 	"strings"
 	"time"
+
+	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
 // This file checks when, where and how often messages are sent.
-
-const (
-	// maxFirstAttemptDelay is how long a message may wait without a reason.
-	maxFirstAttemptDelay = time.Second
-	// maxRecoveryTime is how long an outage or a fault may delay messages after its end. It is the
-	// longest wait of a circuit breaker in a swarm.
-	maxRecoveryTime = 20 * time.Second
-)
 
 func (c *checker) checkSendAt() {
 	for _, m := range c.messages {
@@ -41,76 +37,30 @@ func (c *checker) checkNotSentAfterTTL() {
 	}
 }
 
-// requestsTo returns the requests that a provider got during a period, from any account.
-func (c *checker) requestsTo(provider route, p period) []vendorRequest {
-	return filter(c.swarm.requests, func(r vendorRequest) bool { return r.route == provider && r.overlaps(p) })
+// requestsTo returns the requests that a service got during a period, from any account.
+func (c *checker) requestsTo(s service, p period) []vendorRequest {
+	return filter(c.requestsAt[s], func(r vendorRequest) bool { return r.overlaps(p) })
 }
 
-func (c *checker) hadOutage(provider route, p period) bool {
-	return slices.ContainsFunc(c.swarm.outages, func(o providerOutage) bool {
-		return o.provider == provider && o.overlaps(p)
-	})
+func (c *checker) hadOutage(s service, p period) bool {
+	return slices.ContainsFunc(c.swarm.outages, func(o outage) bool { return o.service == s && o.overlaps(p) })
 }
 
 // mayBeDown reports whether Forebay had a reason to consider a provider down during a period.
 func (c *checker) mayBeDown(provider route, p period) bool {
 	p.start = p.start.Add(-maxRecoveryTime)
-	unanswered := filter(c.requestsTo(provider, p), func(r vendorRequest) bool {
+	unanswered := filter(c.requestsTo(service(provider), p), func(r vendorRequest) bool {
 		return r.lacksResponse() || r.gotResponse(responseServerError, responseGatewayTimeout)
 	})
-	return c.hadOutage(provider, p) || len(unanswered) >= c.swarm.plan.breakerThreshold || !c.isCalm(p)
+	isForcedOpen := c.mayBe(setting{name: settingBreakerOpen, owner: string(provider)}, on, p)
+	return c.hadOutage(service(provider), p) || isForcedOpen ||
+		len(unanswered) >= c.swarm.plan.breakerThreshold || !c.isCalm(p)
 }
 
 // hasThrottled reports whether a provider's throttling may have delayed messages during a period.
 func (c *checker) hasThrottled(provider route, p period) bool {
-	recent := c.requestsTo(provider, period{p.start.Add(-maxRecoveryTime), p.end})
+	recent := c.requestsTo(service(provider), period{p.start.Add(-maxRecoveryTime), p.end})
 	return slices.ContainsFunc(recent, func(r vendorRequest) bool { return r.response == responseThrottled })
-}
-
-// mayBeHeld reports whether the manual gives a message to a provider a reason to wait during a
-// period.
-func (c *checker) mayBeHeld(m *storedMessage, p period) bool {
-	provider, account := m.planned.route, m.planned.account.name
-	view := period{p.start.Add(-2 * propagationDelay), p.end}
-
-	isBusy := slices.ContainsFunc(c.requestsTo(provider, p), func(r vendorRequest) bool {
-		// The relay has few connections, and an account's own number starts with one request at a time.
-		isInTheWay := provider == routeEmail || (provider == routeOwn && r.message.account == m.planned.account)
-		return r.message.submittedAs().isCampaign || (isInTheWay && r.message != m.planned)
-	})
-	isBeingCanceled := slices.ContainsFunc(m.cancellations, func(x cancellation) bool { return !x.start.After(p.end) })
-
-	return c.swarm.plan.providerRate > 0 || c.mayBeDown(provider, p) || c.hasThrottled(provider, p) ||
-		isBusy || isBeingCanceled ||
-		c.mayBe(setting{name: settingSuspended, owner: account}, on, view) ||
-		c.mayBe(setting{name: settingTokenRemoved, owner: account}, on, view) ||
-		slices.ContainsFunc(m.planned.recipients, isUnreliableAddress) || c.mayBeErased(m.planned)
-}
-
-// expectPromptAttempt checks that a message was attempted soon after it was due, unless it ended
-// first or had a reason to wait.
-func (c *checker) expectPromptAttempt(m *storedMessage, dueAt time.Time) {
-	waitedUntil := m.FailedAt
-	if len(m.requests) > 0 {
-		waitedUntil = m.requests[0].start
-	}
-
-	if waitedUntil.After(dueAt.Add(-clockSlack)) && !c.mayBeHeld(m, period{dueAt, waitedUntil}) {
-		wait := waitedUntil.Sub(dueAt)
-		c.expectOf(m, wait <= maxFirstAttemptDelay, "waited %v for its first attempt", wait)
-	}
-}
-
-func (c *checker) checkFirstAttemptIsPrompt() {
-	for _, m := range c.messages {
-		switch {
-		case !m.planned.route.isProvider():
-		case m.FallbackOf == "":
-			c.expectPromptAttempt(m, m.dueAt())
-		case m.parent != nil:
-			c.expectPromptAttempt(m, m.parent.ExpiresAt)
-		}
-	}
 }
 
 // sharesRecipient reports whether two requests of a message were for the same person.
@@ -168,38 +118,6 @@ func (c *checker) checkPermanentFailures() {
 	}
 }
 
-// checkRetries checks that a message fails only for a reason, and is otherwise retried.
-func (c *checker) checkRetries() {
-	for _, m := range c.messages {
-		if !m.is("failed") {
-			continue
-		}
-		life := c.lifetime(m, propagationDelay)
-		maxAttempts := c.swarm.plan.maxAttempts
-
-		var hasCause bool
-		switch m.Error.Code {
-		case "endpoint_disabled":
-			hasCause = c.mayBe(setting{name: settingEndpointDisabled, owner: m.To}, on, life)
-		case "provider_removed":
-			hasCause = c.mayBe(setting{name: settingTokenRemoved, owner: m.planned.account.name}, on, life)
-		default:
-			isInDoubt := m.planned.route == routeOnce && m.MaybeSent
-			isRejected := m.mayHaveGot(
-				responsePermanent,
-				responseOptedOut,
-				responseUnsubscribed,
-				responseUnclassified,
-			) ||
-				len(m.reportsOf(reportFailed, reportOptedOut)) > 0 ||
-				slices.ContainsFunc(m.planned.recipients, isUnreliableAddress)
-			counted := filter(m.Attempts, func(a attemptView) bool { return a.Outcome != "throttled" })
-			hasCause = isRejected || isInDoubt || (maxAttempts > 0 && len(counted) >= maxAttempts)
-		}
-		c.expectOf(m, hasCause, "has failed with %s for no reason", m.Error.Code)
-	}
-}
-
 func (c *checker) checkReportedFailuresAreRetried() {
 	for _, m := range c.messages {
 		sent := filter(m.requests, vendorRequest.wentOut)
@@ -213,9 +131,8 @@ func (c *checker) checkReportedFailuresAreRetried() {
 func (c *checker) checkRetryAfter() {
 	for _, m := range c.messages {
 		for i, r := range m.requests {
-			hasRetryAfter := r.response == responseThrottled && (r.route.isSMS() || r.route == routeURL)
 			repeats := m.repeatsOf(i)
-			if !hasRetryAfter || !c.isRecorded(r) || len(repeats) == 0 || repeats[0].route != r.route {
+			if r.retryAfter == 0 || !c.isRecorded(r) || len(repeats) == 0 || repeats[0].route != r.route {
 				continue
 			}
 
@@ -231,11 +148,13 @@ func (c *checker) checkRetryAfter() {
 
 			wait := repeats[0].start.Sub(r.end)
 			wasResumed := c.hasChanged(setting{name: settingSuspended, owner: m.planned.account.name}, view)
-			isOrdered := c.mayBe(setting{name: settingEndpointOrdered, owner: m.To}, on, view)
-			holds := wait+clockSlack >= throttleDelay ||
+			ordered := setting{name: settingEndpointOrdered, owner: m.To}
+			mayBeForgotten := c.mayBe(ordered, on, view) && (!c.isCalm(view) || c.hasChanged(ordered, r.period))
+			mayExpireFirst := r.end.Add(r.retryAfter).After(m.ExpiresAt) // then it gets a last attempt
+			holds := wait+clockSlack >= r.retryAfter || mayExpireFirst ||
 				c.excuse(retriedOnResumption, wasResumed && m.isToEndpoint()) ||
-				c.excuse(orderedAttemptsLost, isOrdered && !c.isCalm(view))
-			c.expectOf(m, holds, "was retried %v after a 429", wait)
+				c.excuse(orderedAttemptsLost, mayBeForgotten)
+			c.expectOf(m, holds, "was retried after %v, but was told to wait %v", wait, r.retryAfter)
 		}
 	}
 }
@@ -251,6 +170,7 @@ func (c *checker) checkProviders() {
 			c.expectOf(m, r.route == m.planned.route || mayMove, "went to the provider %s", r.route)
 			c.expectOf(m, r.message == m.planned && containsAll(m.planned.recipients, r.recipients),
 				"went out with the text %s to %v", r.text, r.recipients)
+			c.expectOf(m, r.fileCount == len(m.planned.fields.Attachments), "went out with %d files", r.fileCount)
 
 			if r.route == routePrimary && r.response == responseLost && !c.mayHaveCrashed(r) {
 				hasMoved := slices.ContainsFunc(
@@ -294,6 +214,49 @@ func (c *checker) checkOwnTokens() {
 		isRemoved := c.mustBe(setting{name: settingTokenRemoved, owner: account}, on, view)
 		c.expect(!isRemoved, r.message, "%s was sent after the account had removed its token", r.id)
 	}
+}
+
+// checkSignatures verifies webhooks and callbacks as their receivers would, with the new secret and
+// with the old one.
+func (c *checker) checkSignatures() {
+	for _, requests := range c.requestsAt {
+		for _, r := range filter(requests, func(r vendorRequest) bool { return r.signature.body != nil }) {
+			view := c.viewOfSender(r, propagationDelay)
+			owner := cmp.Or(c.swarm.endpoints[r.endpoint].id, r.account.name)
+			own := c.values(setting{name: settingSecrets, owner: owner}, view)
+			platforms := []string{" "}
+			if r.route == routeCallback && r.account.has(featurePlatformKey) {
+				platforms = c.values(setting{name: settingSecrets, owner: platformReceiver}, view)
+			}
+			if slices.Contains(own, "") || slices.Contains(platforms, "") {
+				continue
+			}
+
+			isSigned := slices.ContainsFunc(own, func(secrets string) bool {
+				return slices.ContainsFunc(platforms, func(more string) bool {
+					return r.isSignedWithAll(secrets + " " + more)
+				})
+			})
+			c.expect(isSigned, r.message, "%s reached %s at %s with the wrong signatures", r.id, r.url, clock(r.start))
+		}
+	}
+}
+
+// isSignedWithAll reports whether the request has a signature of each of the secrets, which are
+// separated by spaces, and no other.
+func (r vendorRequest) isSignedWithAll(secrets string) bool {
+	header := http.Header{}
+	header.Set("webhook-id", r.id)
+	header.Set("webhook-timestamp", r.signature.timestamp)
+	header.Set("webhook-signature", r.signature.header)
+
+	for secret := range strings.FieldsSeq(secrets) {
+		verifier, err := standardwebhooks.NewWebhook(secret)
+		if err != nil || verifier.VerifyIgnoringTimestamp(r.signature.body, header) != nil {
+			return false
+		}
+	}
+	return len(strings.Fields(secrets)) == len(strings.Fields(r.signature.header))
 }
 
 // fallbacks returns the fallback messages whose first message is known.
@@ -379,20 +342,6 @@ func (c *checker) checkFallbackWaits() {
 	}
 }
 
-func (c *checker) checkFallbackFollowsFailure() {
-	for _, m := range c.fallbacks() {
-		first := m.parent
-		hasFailed := first.is("failed", "undelivered") && first.Error.Code != "opted_out"
-		if hasFailed && first.FailedAt.Before(first.ExpiresAt) {
-			failedAt := first.FailedAt
-			for _, r := range first.reportsOf(reportFailed, reportTemporary) {
-				failedAt = latest(failedAt, r.end)
-			}
-			c.expectPromptAttempt(m, latest(failedAt, m.dueAt()))
-		}
-	}
-}
-
 func (c *checker) checkFallbackFollowsRejection() {
 	for _, m := range c.fallbacks() {
 		first := m.parent
@@ -437,7 +386,8 @@ func (c *checker) checkFallbackIsCanceledByArrival() {
 func (c *checker) mayHaveOptedOut(m *storedMessage) bool {
 	return m.mayHaveGot(responseOptedOut, responseUnsubscribed) || len(m.reportsOf(reportOptedOut)) > 0 ||
 		slices.ContainsFunc(m.planned.recipients, func(address string) bool {
-			return c.mayBeSuppressed(m, address, settingManual, settingUnsubscribe, settingStop)
+			return c.mayBeSuppressed(m, address, settingManual, settingUnsubscribe, settingComplaint,
+				settingStop, settingBulkEmail)
 		})
 }
 
@@ -452,7 +402,7 @@ func (c *checker) checkFallbackRespectsOptOut() {
 
 		isSuppressed := first.is("suppressed") && !first.hasBeen("failed", "undelivered") &&
 			!c.mayBeSuppressed(first, first.planned.recipients[0], settingBounce)
-		if isSuppressed || first.Error.Code == "opted_out" {
+		if isSuppressed || first.hasOptedOut() {
 			c.expectOf(m, len(m.requests) == 0, "was sent after an opt-out")
 		}
 	}

@@ -24,13 +24,17 @@ type swarmHistory struct {
 	resends        []resend
 	recoveries     []endpointRecovery
 	erasures       []erasureAttempt
-	keywords       []keyword
+	replies        []reply
 	intrusions     []intrusion
 	changes        []settingChange
-	outages        []providerOutage
+	outages        []outage
 	deletion       accountDeletion
+	// healedAt is when the last fault had ended, and the stand-ins began to accept everything.
+	healedAt time.Time
 
 	requests  []vendorRequest // in order of arrival
+	downloads []vendorRequest
+	deferrals []time.Time // when the relay deferred a recipient, of an email that it does not know yet
 	reports   []deliveryReport
 	callbacks []receivedCallback
 
@@ -94,8 +98,11 @@ type messageView struct {
 }
 
 type attemptView struct {
-	Outcome string `json:"outcome"`
+	At      time.Time `json:"at"`
+	Outcome string    `json:"outcome"`
 }
+
+func (a attemptView) String() string { return a.Outcome }
 
 func (m messageView) is(statuses ...string) bool { return slices.Contains(statuses, m.Status) }
 
@@ -180,11 +187,18 @@ type erasureAttempt struct {
 	succeeded bool
 }
 
-// keyword is a STOP or a START that a person has texted through routeSMS.
-type keyword struct {
+// reply is what a person has sent by routeSMS or WhatsApp, and a node has acknowledged.
+type reply struct {
 	period
-	phoneNumber, word string
+	id, phoneNumber, text string
+	quoted                vendorRequest // zero for an SMS
 }
+
+func (r reply) isOnWhatsApp() bool { return r.quoted.message != nil }
+
+func (r reply) isKeyword() bool { return r.text == "STOP" || r.text == "START" }
+
+func (h *swarmHistory) keywords() []reply { return filter(h.replies, reply.isKeyword) }
 
 // intrusion is an attempt to reach a message with a key that must not reach it.
 type intrusion struct {
@@ -196,7 +210,7 @@ type intrusion struct {
 // setting identifies something that people change while messages are under way.
 type setting struct {
 	name    settingName
-	owner   string // an account, a provider or an endpoint's ID
+	owner   string // an account, a provider, the platform or an endpoint's ID
 	address string // only for suppressions
 }
 
@@ -210,20 +224,26 @@ const (
 	settingTokenRemoved settingName = "own token removed"
 	settingBreakerOpen  settingName = "breaker forced open"
 	settingSMSPath      settingName = "path in the SMS providers' URLs"
+	// The value is the secrets that must sign, separated by a space. It is empty if they are unknown.
+	settingSecrets settingName = "signing secrets"
 
 	settingEndpointTypes    settingName = "types" // empty while the endpoint does not exist
 	settingEndpointURL      settingName = "URL"
 	settingEndpointOrdered  settingName = "ordered"
 	settingEndpointDisabled settingName = "disabled"
 
-	// An address has a switch for each reason, and one for the entry that STOP adds.
+	// An address has a switch for each reason, and one for each of the narrower scopes.
 	settingManual      settingName = "manual"
 	settingUnsubscribe settingName = "unsubscribe"
 	settingBounce      settingName = "bounce"
+	settingComplaint   settingName = "complaint"
 	settingStop        settingName = "STOP"
+	settingBulkEmail   settingName = "bulk_email"
 )
 
-var suppressionSettings = []settingName{settingManual, settingUnsubscribe, settingBounce, settingStop}
+var suppressionSettings = []settingName{
+	settingManual, settingUnsubscribe, settingBounce, settingComplaint, settingStop, settingBulkEmail,
+}
 
 // settingChange takes effect at some point of its period, or, unless it is certain, never.
 type settingChange struct {
@@ -233,10 +253,11 @@ type settingChange struct {
 	isCertain bool
 }
 
-type providerOutage struct {
+// outage is a period in which a stand-in gave the same response to everything.
+type outage struct {
 	period
-	provider route
-	cause    string
+	service service
+	failure response
 }
 
 // accountDeletion is the deletion of an account, after which a new one gets the same name.
@@ -248,17 +269,29 @@ type accountDeletion struct {
 // vendorRequest is a request that a stand-in has received.
 type vendorRequest struct {
 	period
-	route      route  // the provider, or routeURL for every webhook
+	service    service
+	route      route // the provider, routeCallback, or routeURL for every webhook
+	account    *accountPlan
 	id         string // the message's ID, or the webhook-id
 	text       string
 	message    *plannedMessage
 	recipients []string
-	endpoint   string // the name of a webhook's endpoint, or "url"
+	endpoint   string // the name of a webhook's endpoint, "url", or a callback's receiver
 	url        string // a webhook's URL, or the path of an SMS
 	token      string // only for an SMS
+	fileCount  int    // of an email's attachments that have the right content
+	providerID string // only for WhatsApp
+	signature  signature
 
 	response      response
-	isInterrupted bool // the connection ended before the response
+	retryAfter    time.Duration // the response's header, or 0
+	isInterrupted bool          // the connection ended before the response
+}
+
+// signature is what the receiver of a webhook or a callback verifies.
+type signature struct {
+	header, timestamp string
+	body              []byte
 }
 
 // gotResponse reports whether the stand-in has written one of the responses.
@@ -272,17 +305,35 @@ func (r vendorRequest) lacksResponse() bool { return r.isInterrupted || r.respon
 type deliveryReport struct {
 	period
 	messageID string
+	message   *plannedMessage
 	status    reportStatus
 }
 
-// receivedCallback is a status callback.
+// receivedCallback is a request with a callback of any type, which its receiver may have rejected.
 type receivedCallback struct {
-	at       time.Time
-	receiver string // see vendors.callbackURL
+	vendorRequest
+	callbackBody
+}
 
-	Type    string      `json:"type"`
-	Account string      `json:"account"`
-	Data    messageView `json:"data"`
+type callbackBody struct {
+	Type      string    `json:"type"`
+	Timestamp time.Time `json:"timestamp"`
+	Account   string    `json:"account"`
+	Data      struct {
+		messageView // of a status callback
+
+		ReplyID string `json:"provider_id"`
+		Email   struct {
+			ID string `json:"id"`
+		} `json:"message"` // that has bounced, for example
+	} `json:"data"`
+}
+
+// receiver returns where the callback went; see vendors.callbackURL.
+func (c receivedCallback) receiver() string { return c.endpoint }
+
+func (c receivedCallback) isStatus() bool {
+	return strings.HasPrefix(c.Type, "message.") && !c.Data.Test
 }
 
 // accountState is what the API says about an account after everything has settled.

@@ -51,6 +51,10 @@ var allOperations = []operation{
 	{"change an endpoint", 0.6, 1.5, nil, withoutMessage((*actor).changeEndpoint)},
 	{"suppress", 0.6, 1.5, nil, withMessage((*actor).suppress)},
 	{"text STOP", 0.6, 1.5, nil, withoutMessage((*actor).textStop)},
+	{"reply", 0.5, 1, nil, withoutMessage((*actor).replyWithText)},
+	{"quote on WhatsApp", 0.6, 1, nil, withoutMessage((*actor).quoteOnWhatsApp)},
+	{"rotate an endpoint's secret", 0.5, 0.7, nil, withoutMessage((*actor).rotateEndpointSecret)},
+	{"rotate the callbacks' secret", 0.5, 0.4, nil, withoutMessage((*actor).rotateCallbackSecret)},
 	{"replace the own token", 0.4, 0.25, nil, withoutMessage((*actor).replaceOwnToken)},
 	{"suspend", 0.3, 0.3, nil, withoutMessage((*actor).suspend)},
 	{"erase", 0.2, 0.5, nil, withMessage((*actor).erase)},
@@ -103,7 +107,7 @@ func planCampaign(a *swarmAccount, random *rand.Rand) (messages []*plannedMessag
 	reference := fmt.Sprint("campaign-", a.messageCount)
 	for range campaignSize {
 		m := a.planMessage(random, r)
-		m.fields.ClientRef, m.isCampaign = reference, true
+		m.fields.ClientRef = reference
 		messages = append(messages, m)
 	}
 	return messages
@@ -135,10 +139,8 @@ func (a *actor) send(m *plannedMessage) {
 // key, because the message could otherwise be sent twice.
 func (a *actor) submit(m *plannedMessage, isChanged bool) {
 	fields := m.fields
-	if isChanged && !fields.SendAt.IsZero() {
-		fields.SendAt = fields.SendAt.Add(time.Millisecond)
-	} else if isChanged {
-		fields.Metadata = map[string]string{"text": m.text, "changed": "yes"}
+	if isChanged {
+		fields = m.changedFields()
 	}
 	prefer := ""
 	if chance(a.random, 0.1) {
@@ -160,6 +162,20 @@ func (a *actor) submit(m *plannedMessage, isChanged bool) {
 	} else {
 		a.retry(request)
 	}
+}
+
+// changedFields returns a submission that differs from the message in a way that no other rule notices.
+func (m *plannedMessage) changedFields() submission {
+	fields := m.fields
+	switch {
+	case !fields.SendAt.IsZero():
+		fields.SendAt = fields.SendAt.Add(time.Millisecond)
+	case fields.Body != "" && fields.ClientRef != "":
+		fields.Body += " "
+	default:
+		fields.Metadata = map[string]string{"text": m.text, "changed": "yes"}
+	}
+	return fields
 }
 
 func (a *actor) recordSubmission(s submissionAttempt) {
@@ -337,9 +353,21 @@ func (a *actor) tryMessageRoutes(m *plannedMessage, id string, headers ...string
 
 func (a *actor) tryOtherAccountsKey(m *plannedMessage) {
 	other := pick(a.random, a.accounts)
-	if id := a.idOf(m); id != "" && other != a.account {
-		a.newActor(other, a.random).tryMessageRoutes(m, id)
+	id := a.idOf(m)
+	if id == "" || other == a.account {
+		return
 	}
+	stranger := a.newActor(other, a.random)
+	stranger.tryMessageRoutes(m, id)
+
+	endpointID := a.account.endpoint(a.random.IntN(endpointsPerAccount)).id
+	route := fmt.Sprintf(pick(a.random, []string{
+		"GET /v1/endpoints/%s", "GET /v1/endpoints/%s/secret", "POST /v1/endpoints/%s/disable",
+	}), endpointID)
+	a.recordIntrusion(m, route, stranger.call(route, nil).succeeded())
+
+	webhook := submission{Channel: "webhook", To: endpointID, Payload: map[string]string{"from": "a stranger"}}
+	a.recordIntrusion(m, "a webhook to "+endpointID, stranger.call("POST /v1/messages", webhook).succeeded())
 }
 
 // useTestKey submits and cancels a test message with the idempotency key and the reference of a
@@ -413,7 +441,7 @@ func (a *actor) cancelEverything() {
 	var result struct {
 		Warning string `json:"warning"`
 	}
-	err := a.callAdmin(pick(a.random, a.cluster.nodeIDs), "POST /accounts/"+a.account.name+"/cancel", nil, &result)
+	err := a.callAdmin(a.pickNode(), "POST /accounts/"+a.account.name+"/cancel", nil, &result)
 	a.recordCancellation(cancellation{period: since(start), isComplete: err == nil && result.Warning == ""})
 }
 
@@ -522,10 +550,71 @@ func (a *actor) addEndpoint(slot int) {
 	a.recordChange(response, setting{name: settingEndpointURL, owner: e.id}, url)
 	a.recordChange(response, setting{name: settingEndpointTypes, owner: e.id}, types)
 	a.recordChange(response, setting{name: settingEndpointOrdered, owner: e.id}, switchValue(isOrdered))
+	a.recordEndpointSecret(e, a.insist("GET /v1/endpoints/"+e.id+"/secret", nil))
 
 	a.account.mu.Lock()
 	defer a.account.mu.Unlock()
 	a.account.endpoints[slot] = e
+}
+
+// signingSecret is a response that shows a secret.
+type signingSecret struct {
+	Secret string `json:"secret"`
+}
+
+// recordSecret records that a secret and its predecessor sign from now on. An empty secret is unknown.
+func (a *actor) recordSecret(p period, owner, secret string) {
+	switch previous, isRotation := a.secrets.Swap(owner, secret); {
+	case previous == "":
+		secret = ""
+	case isRotation && secret != "":
+		secret += " " + previous.(string)
+	}
+
+	change := settingChange{p, setting{name: settingSecrets, owner: owner}, secret, true}
+	a.record(func(h *swarmHistory) { h.changes = append(h.changes, change) })
+}
+
+func (a *actor) recordEndpointSecret(e endpoint, response apiResponse) {
+	var signing signingSecret
+	response.decode(&signing)
+	a.recordSecret(response.period, e.id, signing.Secret)
+}
+
+func (a *actor) rotateEndpointSecret() {
+	e := a.account.endpoint(a.random.IntN(endpointsPerAccount))
+	a.exclusively(e.id, func() {
+		route := "POST /v1/endpoints/" + e.id + "/secret/rotate"
+		a.recordEndpointSecret(e, a.insist(route, nil, "Idempotency-Key", a.newIdempotencyKey()))
+	})
+}
+
+// secretPath returns the path in the admin API of the secret of an account or of the platform.
+func secretPath(owner string) string {
+	if owner == platformReceiver {
+		return "/platforms/" + platformPrefix + "*/secret"
+	}
+	return "/accounts/" + owner + "/secret"
+}
+
+func (a *actor) readSecret(owner string) {
+	start := time.Now()
+	var signing signingSecret
+	a.cluster.must("read a secret", a.callAdmin(1, "GET "+secretPath(owner), nil, &signing))
+	a.recordSecret(since(start), owner, signing.Secret)
+}
+
+// rotateCallbackSecret rotates each secret only once, because a second rotation needs confirmation.
+func (a *actor) rotateCallbackSecret() {
+	owner := cmp.Or(a.account.callbackReceiver(), a.account.name)
+	if _, wasRotated := a.busy.LoadOrStore("secret of "+owner, true); wasRotated {
+		return
+	}
+
+	start := time.Now()
+	var signing signingSecret
+	_ = a.callAdmin(a.pickNode(), "POST "+secretPath(owner), nil, &signing) // the secret is then unknown
+	a.recordSecret(since(start), owner, signing.Secret)
 }
 
 func (a *actor) changeEndpoint() {
@@ -569,6 +658,9 @@ func (a *actor) someone(m *plannedMessage) string {
 // suppress adds a recipient to the suppression list, and usually removes the entry again.
 func (a *actor) suppress(m *plannedMessage) {
 	address := a.someone(m)
+	if slices.Contains(reactingAddresses, address) {
+		return // the checker does not know how such an entry and a complaint replace each other
+	}
 	path := "/v1/suppressions/" + url.PathEscape(address)
 	reason := pick(a.random, []settingName{settingManual, settingUnsubscribe, settingBounce})
 
@@ -598,19 +690,14 @@ func (a *actor) textStop() {
 	})
 
 	a.exclusively(phoneNumber, func() {
-		var lastStart []byte
+		var lastStart reply
 		for _, word := range []string{"STOP", "START", "STOP"}[:1+a.random.IntN(3)] {
 			a.pause(4 * time.Second)
-			reply := mustMarshal(map[string]string{"id": a.newIdempotencyKey(), "from": phoneNumber, "text": word})
-			start := time.Now()
-			a.postReply(reply)
-			a.record(
-				func(h *swarmHistory) { h.keywords = append(h.keywords, keyword{since(start), phoneNumber, word}) },
-			)
+			r := a.reply(reply{phoneNumber: phoneNumber, text: word})
 
 			if word == "START" {
-				lastStart = reply
-			} else if lastStart != nil {
+				lastStart = r
+			} else if lastStart.id != "" {
 				a.pause(time.Second)
 				a.postReply(lastStart)
 			}
@@ -618,9 +705,44 @@ func (a *actor) textStop() {
 	})
 }
 
+func (a *actor) replyWithText() {
+	a.reply(reply{phoneNumber: pick(a.random, phoneNumbers), text: "Thank you"})
+}
+
+// quoteOnWhatsApp replies to a message that Meta has accepted, of any account.
+func (a *actor) quoteOnWhatsApp() {
+	var accepted []vendorRequest
+	a.record(func(h *swarmHistory) {
+		accepted = filter(h.requests, func(r vendorRequest) bool {
+			return r.route == routeWhatsApp && !r.end.IsZero() && r.gotResponse(responseAccepted)
+		})
+	})
+
+	if len(accepted) > 0 {
+		quoted := pick(a.random, accepted)
+		a.reply(reply{phoneNumber: quoted.recipients[0], text: "Yes", quoted: quoted})
+	}
+}
+
+// reply posts and records a reply, and returns it with its ID.
+func (a *actor) reply(r reply) reply {
+	r.id = a.newIdempotencyKey()
+	start := time.Now()
+	a.postReply(r)
+
+	r.period = since(start)
+	a.record(func(h *swarmHistory) { h.replies = append(h.replies, r) })
+	return r
+}
+
 // postReply repeats a reply until a node acknowledges it.
-func (a *actor) postReply(reply []byte) {
-	for !a.vendors.post(pick(a.random, a.cluster.nodeIDs), a.replyURL, reply) {
+func (a *actor) postReply(r reply) {
+	url, body := a.replyURL, mustMarshal(map[string]string{"id": r.id, "from": r.phoneNumber, "text": r.text})
+	if r.isOnWhatsApp() {
+		url, body = "/hooks/whatsapp", whatsAppReplyBody(r)
+	}
+
+	for !a.vendors.post(a.pickNode(), url, body) {
 		if !sleep(a.cluster.t.Context(), time.Second) {
 			return
 		}
@@ -664,7 +786,7 @@ func (a *actor) suspend() {
 func (a *actor) erase(m *plannedMessage) {
 	e := erasureAttempt{address: a.someone(m)}
 	start := time.Now()
-	err := a.callAdmin(pick(a.random, a.cluster.nodeIDs), "POST /erasures", erasure.DataSubject{To: e.address}, nil)
+	err := a.callAdmin(a.pickNode(), "POST /erasures", erasure.DataSubject{To: e.address}, nil)
 
 	e.period, e.succeeded = since(start), err == nil
 	a.record(func(h *swarmHistory) { h.erasures = append(h.erasures, e) })
@@ -679,7 +801,7 @@ func (a *actor) reload() {
 			a.cluster.t.Errorf("write the settings: %v", err)
 		}
 
-		for _, node := range a.cluster.nodeIDs {
+		for _, node := range a.cluster.remainingNodes() {
 			var result reload.Result
 			if a.callAdmin(node, "POST /config/reload", nil, &result) != nil {
 				change.isCertain = false // the node is down, or has no quorum
@@ -693,30 +815,26 @@ func (a *actor) reload() {
 	})
 }
 
-// causeOutage makes a provider fail for a few seconds, or forces its circuit breaker open.
+// causeOutage makes a service fail for a few seconds, or forces a provider's circuit breaker open.
 func (a *actor) causeOutage() {
-	outage := providerOutage{provider: pick(a.random, providerRoutes)}
+	target, r := a.pickService(a.random)
 	failure := pick(a.random, outageFailures)
+	if !r.isProvider() {
+		failure = pick(a.random, transientFailures)
+	}
 	duration := randomDuration(a.random, 2*time.Second, 6*time.Second)
-	start := time.Now()
 
 	switch {
-	case outage.provider.expresses(failure) && chance(a.random, 0.8):
-		outage.cause = string(failure)
-		a.vendors.failFor(outage.provider, failure, duration)
-	case outage.provider == routeOwn:
-		return // it has a circuit breaker for each account
-	default:
-		outage.cause = string(settingBreakerOpen)
-		path := "/breakers/" + string(outage.provider)
-		breaker := setting{name: settingBreakerOpen, owner: string(outage.provider)}
+	case r.expresses(failure) && chance(a.random, 0.8):
+		defer a.vendors.beginOutage(target, failure)()
+		time.Sleep(duration)
+	case r.isProvider() && r != routeOwn: // which has a circuit breaker for each account
+		path := "/breakers/" + string(r)
+		breaker := setting{name: settingBreakerOpen, owner: string(r)}
 		a.changeAsOperator("POST "+path+"/open", nil, breaker, on)
 		time.Sleep(duration)
 		a.changeAsOperator("POST "+path+"/auto", nil, breaker, "")
 	}
-
-	outage.period = since(start)
-	a.record(func(h *swarmHistory) { h.outages = append(h.outages, outage) })
 }
 
 // createKey returns a new API key of an account, or a platform key if account is empty.
@@ -729,7 +847,7 @@ func (a *actor) createKey(account string, request cluster.CreateKeyRequest) stri
 // createAccount creates the actor's account and its keys, while the cluster is healthy.
 func (a *actor) createAccount(callbackReceiver string) {
 	path := "/accounts/" + a.account.name
-	fields := map[string]any{"plan": "enterprise", "providers": providerRoutes}
+	fields := map[string]any{"plan": "enterprise", "providers": a.account.providers}
 	if a.account.has(featureCallbacks) {
 		fields["callback_url"] = a.vendors.callbackURL(callbackReceiver)
 	}

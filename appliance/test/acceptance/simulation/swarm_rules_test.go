@@ -25,6 +25,7 @@ const (
 	deploymentPage    = "packaging/doc/deployment.md"
 	detailsPage       = "packaging/doc/details.md"
 	emergencyPage     = "packaging/doc/emergency.md"
+	emailPage         = "packaging/doc/email.md"
 	providersPage     = "packaging/doc/providers.md"
 	operationsPage    = "packaging/doc/operations.md"
 	securityPage      = "packaging/doc/security.md"
@@ -44,6 +45,39 @@ type rule struct {
 }
 
 var rules = []rule{
+	// That messages arrive.
+	{
+		"pending messages arrive", promise{deliveryPage, "A message is retried until it expires."},
+		(*checker).checkPendingMessagesArrive, moveRequests(time.Hour),
+	},
+	{
+		"waiting and expiry have a cause",
+		promise{deliveryPage, "other messages still get their first attempt without delay"},
+		(*checker).checkWaitsHaveCause, both(forgetRetries, setStatuses("expired")),
+	},
+	{
+		"failed has a cause", promise{deliveryPage, "The failure may be transient."},
+		(*checker).checkFailuresHaveCause, setStatuses("failed"),
+	},
+	{
+		"a refused cancellation has a cause", promise{sendingPage, "The response is 409 if an attempt is in flight"},
+		(*checker).checkRefusalsHaveCause, both(respondToCancellations(http.StatusConflict), moveRequests(time.Minute)),
+	},
+	{
+		"a backlog leaves at its service's pace",
+		promise{deliveryPage, "A node sends as many requests at once as its messages need, without tuning."},
+		(*checker).checkBacklogLeaves, slowDownAfterHealing,
+	},
+	{
+		"replies arrive", promise{sendingPage, "your account's callback URL gets a `reply.received` callback"},
+		(*checker).checkRepliesArrive, forgetCallbacks,
+	},
+	{
+		"bounces, complaints and unsubscribes have callbacks",
+		promise{emailPage, "an email causes `recipient.bounced`, `recipient.complained` and `recipient.unsubscribed`"},
+		(*checker).checkRecipientCallbacks, forgetCallbacks,
+	},
+
 	// What Forebay says about a message.
 	{
 		"nothing is lost", promise{readmePage, "Nothing accepted is lost."},
@@ -80,7 +114,7 @@ var rules = []rule{
 	{
 		"each status has a callback",
 		promise{openAPIPage, "Forebay posts this callback once for each status that a message reaches"},
-		(*checker).checkCallbacks, func(h *swarmHistory) { h.callbacks = nil },
+		(*checker).checkCallbacks, forgetCallbacks,
 	},
 	{
 		"lists and lookups agree", promise{openAPIPage, "A message appears in the list once it is stored"},
@@ -116,12 +150,6 @@ var rules = []rule{
 		changeMessages(func(m *messageView) { m.ExpiresAt = m.ExpiresAt.Add(time.Hour) }),
 	},
 	{
-		"first attempts are prompt",
-		promise{deliveryPage, "other messages still get their first attempt without delay"},
-		(*checker).checkFirstAttemptIsPrompt,
-		moveRequests(2 * time.Second),
-	},
-	{
 		"an accepted request is not repeated",
 		promise{deliveryPage, "A crash repeats at most the requests that were in flight"},
 		(*checker).checkSentOnce,
@@ -136,17 +164,17 @@ var rules = []rule{
 		(*checker).checkPermanentFailures, respondToAll(responsePermanent),
 	},
 	{
-		"other failures are retried", promise{deliveryPage, "A message is retried until it expires."},
-		(*checker).checkRetries, setStatuses("failed"),
-	},
-	{
 		"a reported temporary failure is retried",
 		promise{whatsAppPage, "Forebay handles such a report like a response"},
 		(*checker).checkReportedFailuresAreRetried, both(setStatuses("sent"), reportTemporaryFailures),
 	},
 	{
 		"Retry-After", promise{deliveryPage, "Forebay waits for the requested time"},
-		(*checker).checkRetryAfter, both(respondToAll(responseThrottled), repeatRequests),
+		(*checker).checkRetryAfter, repeatRequests,
+	},
+	{
+		"breakers open", promise{deliveryPage, "consecutive requests get no response"},
+		(*checker).checkBreakersOpen, inventOutages,
 	},
 
 	// Where a message is sent.
@@ -164,6 +192,10 @@ var rules = []rule{
 		(*checker).checkOwnTokens, changeRequests(func(r *vendorRequest) { r.token = "other" }),
 	},
 	{
+		"signatures", promise{webhooksPage, "requests are signed with both the old and the new secret"},
+		(*checker).checkSignatures, changeRequests(func(r *vendorRequest) { r.signature.timestamp = "1" }),
+	},
+	{
 		"reloads apply at once", promise{configurationPage, "*live*: as soon as you save the file"},
 		(*checker).checkReloads, changeRequests(func(r *vendorRequest) { r.url = "/other" }),
 	},
@@ -172,12 +204,6 @@ var rules = []rule{
 	{
 		"a fallback waits", promise{sendingPage, "| has no delivery report after `ttl_seconds` | is sent then."},
 		(*checker).checkFallbackWaits, moveRequests(-time.Second),
-	},
-	{
-		"a fallback follows a failure",
-		promise{sendingPage, "| fails for good | is sent at once |"},
-		(*checker).checkFallbackFollowsFailure,
-		both(failFirstMessages("invalid_recipient"), moveRequests(2*time.Second)),
 	},
 	{
 		"a rejection hastens a critical fallback",
@@ -247,10 +273,6 @@ var rules = []rule{
 	{
 		"a campaign stops", promise{campaignsPage, "Sending stops with the first request."},
 		(*checker).checkCampaignStops, moveRequests(time.Minute),
-	},
-	{
-		"finished messages make no campaign", promise{campaignsPage, "Finished messages do not count"},
-		(*checker).checkSmallCancellationHoldsNothing, both(forgetRetries, setStatuses("expired")),
 	},
 	{
 		"suppressed addresses get nothing", promise{deliveryPage, "A message to an address on the list is not sent"},
@@ -365,10 +387,10 @@ var (
 		promise{emergencyPage, "If a node has just been replaced during a database outage"},
 		"The old queue has no owner for the first five seconds after the database is back.",
 	}
-	pacedAttemptFinished = &exception{
-		"canceling an account does not stop an attempt that waits for per_second",
+	attemptInFlightFinished = &exception{
+		"canceling an account does not stop an attempt in flight",
 		promise{emergencyPage, "Attempts in flight still finish, even those that are waiting for `per_second`."},
-		"The attempt began before the command, which does not count it as canceled. It waits for a second at most.",
+		"The attempt began before the command, which does not count it as canceled.",
 	}
 	retryRejectedByOtherNode = &exception{
 		"another node rejects a retry with 429",
@@ -443,7 +465,7 @@ var (
 var exceptions = []*exception{
 	ttlExtendedByStall, orderedAttemptsLost, deliveryNotYetStored, deliveryCanceledDespiteConflict,
 	firstCanceledDespiteConflict, retriedBetweenCancellations, queueOfReplacedNodeMissed, retryRejectedByOtherNode,
-	pacedAttemptFinished, callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
+	attemptInFlightFinished, callbackForUnstoredEvent, acceptedShownAgain, notFoundOnRemovedNode,
 	retriedOnResumption, onlyOneCopyCanceled, otherCopyDelivered, suppressedInFlight, retriedAfterReport,
 	outcomeRecordedLate, reportMissedInOutage, lateStopUndoesStart, canceledOnIsolatedNode,
 }
@@ -480,6 +502,8 @@ func changeCallbacks(change func(*receivedCallback)) func(*swarmHistory) {
 	return func(h *swarmHistory) { changeEach(h.callbacks, change) }
 }
 
+func forgetCallbacks(h *swarmHistory) { h.callbacks = nil }
+
 func changeMessages(change func(*messageView)) func(*swarmHistory) {
 	return func(h *swarmHistory) {
 		for _, state := range h.finalStates {
@@ -496,12 +520,28 @@ func moveRequests(d time.Duration) func(*swarmHistory) {
 	return changeRequests(func(r *vendorRequest) { r.period = period{r.start.Add(d), r.end.Add(d)} })
 }
 
+// slowDownAfterHealing lets everything take four times as long.
+func slowDownAfterHealing(h *swarmHistory) {
+	changeEach(h.requests, func(r *vendorRequest) {
+		delay := 3 * max(0, r.start.Sub(h.healedAt))
+		r.period = period{r.start.Add(delay), r.end.Add(delay)}
+	})
+}
+
+// inventOutages claims that every service has refused connections until the healing.
+func inventOutages(h *swarmHistory) {
+	h.outages = nil
+	for s := range h.plan.responseTimes {
+		h.outages = append(h.outages, outage{period{sim.StartTime, h.healedAt}, s, responseRefused})
+	}
+}
+
 func repeatRequests(h *swarmHistory) { h.requests = slices.Repeat(h.requests, 2) }
 
 func reportTemporaryFailures(h *swarmHistory) {
 	h.reports = nil
 	for _, r := range h.requests {
-		h.reports = append(h.reports, deliveryReport{r.period, r.id, reportTemporary})
+		h.reports = append(h.reports, deliveryReport{r.period, r.id, r.message, reportTemporary})
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -25,7 +26,6 @@ func (c *checker) checkNothingIsLost() {
 	}
 
 	for _, m := range c.messages {
-		c.expectOf(m, !m.isPending(), "is still %s", m.Status)
 		if m.planned.fallback != nil && !m.isResend() && !c.mayBeErased(m.planned) {
 			c.expectOf(m, c.byID[m.Fallback] != nil, "has lost its fallback")
 		}
@@ -142,7 +142,8 @@ func (c *checker) checkMaybeSentHasCause() {
 			return r.wentOut() || r.isInterrupted || (r.response == responseServerError && r.route != routeURL)
 		})
 		life := c.lifetime(m, 0)
-		holds := hasDoubt || c.crashes.anyOverlaps(life.start, life.end) || c.hadOutage(m.planned.route, life)
+		holds := hasDoubt || c.crashes.anyOverlaps(life.start, life.end) ||
+			c.hadOutage(c.queueOf(m).service, life)
 		c.expectOf(m, holds, "has maybe_sent, although every outcome is known")
 	}
 }
@@ -260,12 +261,29 @@ func (c *checker) checkAttempts() {
 		// A rejected login stops the provider, and is no attempt of the message.
 		count := len(filter(m.requests, func(r vendorRequest) bool { return r.response != responseUnauthorized }))
 		holds := len(m.Attempts) >= min(count, maxListedAttempts) ||
-			c.excuse(
-				orderedAttemptsLost,
-				c.mayBe(setting{name: settingEndpointOrdered, owner: m.To}, on, c.lifetime(m, propagationDelay)),
-			)
+			c.excuse(orderedAttemptsLost, c.mayHaveLostFirstPlace(m))
 		c.expectOf(m, holds, "lists %d attempts for %d requests", len(m.Attempts), count)
 	}
+}
+
+// mayHaveLostFirstPlace reports whether a message may have been first at an ordered endpoint, and
+// have left that place in any other way than by an attempt.
+func (c *checker) mayHaveLostFirstPlace(m *storedMessage) bool {
+	attempted := period{m.requests[0].start, m.requests[len(m.requests)-1].end}
+	view := period{c.viewAt(attempted.start, propagationDelay).start, attempted.end}
+	ordered := setting{name: settingEndpointOrdered, owner: m.To}
+	if !c.mayBe(ordered, on, view) {
+		return false
+	}
+
+	wasDisplaced := slices.ContainsFunc(c.messages, func(other *storedMessage) bool {
+		isAhead := other.To == m.To && other.Priority == m.Priority && other.ID < m.ID
+		return isAhead && other.dueAt().After(other.AcceptedAt) && len(other.requests) > 0 &&
+			other.requests[0].overlaps(attempted)
+	})
+	return m.is("canceled", "expired") || m.Error.Code == "endpoint_disabled" || wasDisplaced ||
+		c.hasChanged(ordered, attempted) ||
+		c.mayBe(setting{name: settingSuspended, owner: m.planned.account.name}, on, view)
 }
 
 // maxListedAttempts is a number of attempts that a message's list always has room for.
@@ -286,11 +304,10 @@ func (m *storedMessage) receiverOfCallbacks() string {
 func (c *checker) checkCallbacks() {
 	for _, m := range c.messages {
 		receiver := m.receiverOfCallbacks()
-		var statuses []string
 		for _, callback := range m.callbacks {
-			statuses = append(statuses, callback.Data.Status)
-			holds := callback.receiver == receiver || c.excuse(callbackForUnstoredEvent, m.isEvent() && !m.is("stored"))
-			c.expectOf(m, holds, "has a callback at %q, not %q", callback.receiver, receiver)
+			holds := callback.receiver() == receiver ||
+				c.excuse(callbackForUnstoredEvent, m.isEvent() && !m.is("stored"))
+			c.expectOf(m, holds, "has a callback at %q, not %q", callback.receiver(), receiver)
 			c.expectOf(m, callback.Type == "message."+callback.Data.Status, "has a callback of the wrong type")
 		}
 
@@ -300,7 +317,8 @@ func (c *checker) checkCallbacks() {
 		}
 		for _, state := range m.states() {
 			if !state.isPending() {
-				c.expectOf(m, slices.Contains(statuses, state.Status), "has no callback for %s", state.Status)
+				callbacks := filter(m.callbacks, func(r receivedCallback) bool { return r.Data.is(state.Status) })
+				c.expectOf(m, c.hasArrived(callbacks, callbackHost(receiver)), "has no callback for %s", state.Status)
 			}
 		}
 	}
@@ -399,8 +417,9 @@ func (c *checker) addUsage(usage tally, view messageView) {
 func (c *checker) checkResponses() {
 	for _, r := range c.swarm.responses {
 		isUnavailable := r.status == 0 || r.status == http.StatusServiceUnavailable
+		needsLostNode := strings.Contains(r.route, "/cancel?") && !c.nodeLostAt.IsZero() && r.end.After(c.nodeLostAt)
 		holds := (r.status < 500 && !isUnavailable) ||
-			(isUnavailable && (!c.isCalm(r.period) || c.mayAwaitTakeover(r.period)))
+			(isUnavailable && (!c.isCalm(r.period) || c.mayAwaitTakeover(r.period) || needsLostNode))
 		c.expect(holds, nil, "%s got %d at %s", r.route, r.status, clock(r.start))
 	}
 }

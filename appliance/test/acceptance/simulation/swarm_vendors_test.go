@@ -2,15 +2,15 @@ package simulation
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"hash/fnv"
 	"io"
-	"log"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"net/http"
-	"net/mail"
 	"net/url"
 	"slices"
 	"strings"
@@ -53,6 +53,10 @@ var (
 		responseUnclassified, responsePermanent, responseOptedOut, responseUnsubscribed,
 	}
 	outageFailures = append([]response{responseUnauthorized, responseRefused}, singleFailures...)
+	// transientFailures are those after which a message is normally retried.
+	transientFailures = []response{
+		responseRefused, responseLost, responseServerError, responseTemporary, responseThrottled,
+	}
 )
 
 func (r response) goesOut() bool {
@@ -63,8 +67,14 @@ func (r response) isPermanent() bool {
 	return r == responsePermanent || r == responseOptedOut || r == responseUnsubscribed
 }
 
-// throttleDelay is the Retry-After of responseThrottled.
-const throttleDelay = time.Second
+const (
+	// throttleDelay is the Retry-After of responseThrottled.
+	throttleDelay = time.Second
+	// workerCount is how many requests a stand-in handles at once. Further ones wait in its queue.
+	workerCount = 16
+	// bounceSecret authenticates the reports about emails.
+	bounceSecret = "the secret of the relay's webhook"
+)
 
 // These tables say how each kind of stand-in expresses a response. See also expresses.
 var (
@@ -93,16 +103,16 @@ var (
 // expresses reports whether the route's stand-in has a way to give the response.
 func (r route) expresses(response response) bool {
 	switch {
-	case response == responseLost:
+	case response == responseLost, response == responseRefused:
 		return true
 	case r == routeEmail:
 		return smtpReplies[response] != nil
 	case response == responseServerError:
 		return true
-	case r.isWebhook():
+	case r.isWebhook(), r == routeCallback:
 		// Any response of a receiver but 2xx means that it has not taken the webhook.
 		return webhookStatuses[response] != 0
-	case response == responseGatewayTimeout, response == responseRefused:
+	case response == responseGatewayTimeout:
 		return true
 	case r == routeWhatsApp:
 		return metaCodes[response] != 0
@@ -117,12 +127,13 @@ func (r route) expresses(response response) bool {
 type reportStatus string
 
 const (
-	reportSent      reportStatus = "sent"
-	reportDelivered reportStatus = "delivered"
-	reportRead      reportStatus = "read" // only WhatsApp
-	reportFailed    reportStatus = "failed"
-	reportOptedOut  reportStatus = "opted_out"
-	reportTemporary reportStatus = "temporary failure" // only WhatsApp, and Forebay retries the message
+	reportSent         reportStatus = "sent"
+	reportDelivered    reportStatus = "delivered"
+	reportRead         reportStatus = "read"              // only WhatsApp
+	reportFailed       reportStatus = "failed"            // for an email, a bounce
+	reportOptedOut     reportStatus = "opted_out"         // for an email, a complaint
+	reportTemporary    reportStatus = "temporary failure" // only WhatsApp, and Forebay retries the message
+	reportUnsubscribed reportStatus = "unsubscribed"      // the recipient has used an email's link
 )
 
 // failureReports gives the report with the same meaning as a response.
@@ -131,166 +142,256 @@ var failureReports = map[response]reportStatus{
 }
 
 // vendors stands in for everything that a swarm sends to: SMS vendors, Meta, Firebase, a mail
-// relay, and the receivers of webhooks and callbacks. It records each request.
+// relay, a file server, and the receivers of webhooks and callbacks. It records each request.
 type vendors struct {
 	cluster  *testCluster
+	plan     *swarmPlan
 	client   *http.Client
 	firebase fakes.Firebase
 
-	receiverPort string
-	addresses    map[route]string // host and port by provider
+	addresses map[service]string // host and port
 
 	reporting      sync.WaitGroup
 	pendingReports atomic.Int64
 	isHealthy      atomic.Bool // if set, every request is accepted
 
 	mu            sync.Mutex
-	servers       map[route]*http.Server
-	outages       map[route]response
+	stopFuncs     map[service]func()
+	outages       map[service]response
+	busyUntil     map[service][workerCount]time.Time
 	requestCounts map[string]int // by text and destination
 }
 
-func startVendors(c *testCluster) *vendors {
+func startVendors(c *testCluster, plan *swarmPlan) *vendors {
 	v := &vendors{
-		cluster: c, client: sim.Client(c.t), addresses: map[route]string{}, servers: map[route]*http.Server{},
-		outages: map[route]response{}, requestCounts: map[string]int{},
+		cluster: c, plan: plan, client: sim.Client(c.t), addresses: map[service]string{},
+		stopFuncs: map[service]func(){}, outages: map[service]response{},
+		busyUntil: map[service][workerCount]time.Time{}, requestCounts: map[string]int{},
 	}
 	c.t.Cleanup(v.reporting.Wait)
 
-	receiver := http.NewServeMux()
-	receiver.HandleFunc("POST /callbacks/{receiver...}", v.serveCallback)
-	receiver.HandleFunc("POST /webhooks/{endpoint}/", v.serveWebhook)
-	_, v.receiverPort, _ = net.SplitHostPort(sim.NewServer(c.t, receiver).Listener.Addr().String())
-
-	for _, provider := range append([]route{routeSpare}, providerRoutes...) {
+	for _, s := range slices.Sorted(maps.Keys(plan.responseTimes)) {
 		listener := sim.Listen(c.t)
-		v.addresses[provider] = listener.Addr().String()
-		if provider == routeEmail {
-			v.startRelay(listener)
-		} else {
-			v.startProvider(provider, listener)
-		}
+		v.addresses[s] = listener.Addr().String()
+		v.start(s, listener)
 	}
 	return v
 }
 
+func (v *vendors) record(change func(h *swarmHistory)) {
+	v.cluster.recorder.update(func(h *runHistory) { change(&h.swarm) })
+}
+
+// url returns a URL on a host.
+func (v *vendors) url(host service, path string) string {
+	_, port, _ := net.SplitHostPort(v.addresses[host])
+	return fmt.Sprintf("http://%s:%s%s", host, port, path)
+}
+
 func (v *vendors) callbackURL(receiver string) string {
-	return fmt.Sprintf("http://application.test:%s/callbacks/%s", v.receiverPort, receiver)
+	return v.url(callbackHost(receiver), "/callbacks/"+receiver)
 }
 
 // webhookURL returns a URL on the account's own host. Any text may be appended to it.
 func (v *vendors) webhookURL(account, endpoint string) string {
-	return fmt.Sprintf("http://%s.test:%s/webhooks/%s/", account, v.receiverPort, endpoint)
+	return v.url(webhookHost(account), "/webhooks/"+endpoint+"/")
 }
 
-func (v *vendors) startProvider(provider route, listener net.Listener) {
-	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		switch provider {
-		case routeWhatsApp:
-			v.serveWhatsApp(w, req)
-		case routePush:
-			v.servePush(w, req)
-		default:
-			v.serveSMS(w, req, provider)
-		}
-	})}
+func (v *vendors) start(s service, listener net.Listener) {
+	var server interface {
+		Serve(net.Listener) error
+		Close() error
+	} = &http.Server{Handler: v.handlerOf(s)}
+	if route(s) == routeEmail {
+		server = v.newRelay()
+	}
+
 	go func() { _ = server.Serve(listener) }() // it returns an error when it is closed
-	v.cluster.t.Cleanup(func() { _ = server.Close() })
+	stop := func() {
+		_ = server.Close()
+		_ = listener.Close() // in case Serve has not started yet
+	}
+	v.cluster.t.Cleanup(stop)
 
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.servers[provider] = server
+	v.stopFuncs[s] = stop
 }
 
-// failFor makes a provider give the same response to everything for a while.
-func (v *vendors) failFor(provider route, failure response, duration time.Duration) {
-	v.mu.Lock()
-	v.outages[provider] = failure
-	server := v.servers[provider]
-	v.mu.Unlock()
-	if failure == responseRefused {
-		_ = server.Close() // which also interrupts the requests in flight
+func (v *vendors) handlerOf(s service) http.Handler {
+	switch provider := route(s); {
+	case provider == routeWhatsApp:
+		return http.HandlerFunc(v.serveWhatsApp)
+	case provider == routePush:
+		return http.HandlerFunc(v.servePush)
+	case provider.isSMS():
+		return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) { v.serveSMS(w, req, provider) })
 	}
 
-	time.Sleep(duration)
+	host := http.NewServeMux()
+	host.HandleFunc("POST /callbacks/{receiver...}", v.serveCallback)
+	host.HandleFunc("POST /webhooks/{endpoint}/", v.serveWebhook)
+	host.HandleFunc("GET /files/{text}/{name}", v.serveFile)
+	return host
+}
 
+// beginOutage makes a service give the same response to everything, until end is called. It does
+// nothing if the service already has an outage.
+func (v *vendors) beginOutage(s service, failure response) (end func()) {
 	v.mu.Lock()
-	delete(v.outages, provider)
+	hasOutage := v.outages[s] != ""
+	v.outages[s] = cmp.Or(v.outages[s], failure)
+	stop := v.stopFuncs[s]
 	v.mu.Unlock()
+	if hasOutage {
+		return func() {}
+	}
+
+	start := time.Now()
 	if failure == responseRefused {
-		listener, err := v.cluster.network.Host(sim.ServerHost).Listen("tcp", v.addresses[provider])
-		if err != nil {
-			v.cluster.t.Errorf("listen again as the provider %s: %v", provider, err)
-			return
+		stop() // which also interrupts the requests in flight
+	}
+
+	return func() {
+		if failure == responseRefused {
+			v.listenAgain(s)
 		}
-		v.startProvider(provider, listener)
+		v.record(func(h *swarmHistory) { h.outages = append(h.outages, outage{since(start), s, failure}) })
+
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		delete(v.outages, s)
 	}
 }
 
-// receive records a request, chooses the response, and waits for as long as the response takes. If
-// the message goes out, it also schedules the reports, unless postReport is nil.
-func (v *vendors) receive(ctx context.Context, r vendorRequest, postReport func(reportStatus, uint16) bool) response {
-	v.cluster.recorder.update(func(h *runHistory) { r.message = h.swarm.messages[r.text] })
+func (v *vendors) listenAgain(s service) {
+	listener, err := v.cluster.network.Host(sim.ServerHost).Listen("tcp", v.addresses[s])
+	if err != nil {
+		v.cluster.t.Errorf("listen again as %s: %v", s, err)
+		return
+	}
+	v.start(s, listener)
+}
+
+// receive records a request for a planned message, chooses the response, and waits for as long as
+// the response takes. If the message goes out, it also schedules the reports, unless postReport is
+// nil. It returns the completed record.
+func (v *vendors) receive(
+	ctx context.Context, r vendorRequest, postReport func(reportStatus, uint16) bool,
+) vendorRequest {
+	r.text = strings.TrimSpace(r.text) // see changedFields
+	v.record(func(h *swarmHistory) { r.message = h.messages[r.text] })
 	if r.message == nil {
-		return responseLost // the connection broke before the body was complete
+		return vendorRequest{response: responseLost} // the connection broke before the body was complete
 	}
+	r.account = r.message.account
+	r.service = cmp.Or(r.service, service(r.route))
 
-	var random *rand.Rand
-	r.start = time.Now()
-	r.response, random = v.chooseResponse(r)
-	delay := 10 * time.Millisecond
-	if r.message.account.has(featureSlow) && chance(random, 0.25) {
-		delay = randomDuration(random, 300*time.Millisecond, 2*time.Second)
-	}
-	if r.message.hasLongUsedReference {
-		delay = 2 * time.Second
-	}
-
+	delay, random := v.admit(&r, r.account.failures)
 	var index int
-	v.cluster.recorder.update(func(h *runHistory) {
-		index = len(h.swarm.requests)
-		h.swarm.requests = append(h.swarm.requests, r)
+	v.record(func(h *swarmHistory) {
+		index = len(h.requests)
+		h.requests = append(h.requests, r)
 	})
 	if r.response.goesOut() && postReport != nil {
 		v.scheduleReports(random, r, delay, postReport)
 	}
 
-	isInterrupted := !sleep(ctx, delay)
-	v.cluster.recorder.update(func(h *runHistory) {
-		h.swarm.requests[index].end = time.Now()
-		h.swarm.requests[index].isInterrupted = isInterrupted
-	})
-	return r.response
+	r.await(ctx, delay)
+	v.record(func(h *swarmHistory) { h.requests[index] = r })
+	return r
 }
 
-// chooseResponse returns the response to a request, and the source of further choices. Both depend
-// only on the seed and on how often the destination has seen the message, unless it has an outage.
-func (v *vendors) chooseResponse(r vendorRequest) (response, *rand.Rand) {
+// await waits until the response is ready, or the connection has ended.
+func (r *vendorRequest) await(ctx context.Context, delay time.Duration) {
+	r.isInterrupted = !sleep(ctx, delay)
+	r.end = time.Now()
+}
+
+// admit sets the start of a request and its response, which may be one of failures. It returns how
+// long the response takes, and the source of further choices. The choices depend only on the seed
+// and on how often the destination has seen the message, unless the service has an outage.
+func (v *vendors) admit(r *vendorRequest, failures []response) (time.Duration, *rand.Rand) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 
-	key := fmt.Sprint(r.text, " ", r.route, " ", r.endpoint)
+	key := fmt.Sprint(r.text, " ", r.service, " ", r.endpoint)
 	v.requestCounts[key]++
 	hash := fnv.New64()
 	fmt.Fprint(hash, key, v.requestCounts[key])
 	random := rand.New(rand.NewPCG(v.cluster.seed, hash.Sum64()))
 
-	if outage := v.outages[r.route]; outage != "" && outage != responseRefused {
-		return outage, random
+	r.start = time.Now()
+	r.response = v.chooseResponse(random, *r, v.requestCounts[key], failures)
+	r.retryAfter = chooseRetryAfter(random, *r)
+
+	// The request gets the worker that is free first.
+	workers := v.busyUntil[r.service]
+	slices.SortFunc(workers[:], time.Time.Compare)
+	workers[0] = latest(workers[0], r.start).Add(v.chooseResponseTime(random, *r))
+	v.busyUntil[r.service] = workers
+	return workers[0].Sub(r.start), random
+}
+
+// chooseResponse returns the response to the count-th request for a message.
+func (v *vendors) chooseResponse(random *rand.Rand, r vendorRequest, count int, failures []response) response {
+	if outage := v.outages[r.service]; outage != "" && outage != responseRefused {
+		return outage
 	}
-	if r.message.hasLongUsedReference && v.requestCounts[key] == 1 {
-		return responseTemporary, random
+	if v.isHealthy.Load() {
+		return responseAccepted
 	}
-	if len(r.message.account.failures) == 0 || v.isHealthy.Load() || v.requestCounts[key] > 3 || chance(random, 0.6) {
-		return responseAccepted, random
+	if r.message != nil && r.message.hasLongUsedReference && count == 1 {
+		return responseTemporary
+	}
+	if len(failures) == 0 || count > 3 || chance(random, 0.6) {
+		return responseAccepted
 	}
 
-	failure := pick(random, r.message.account.failures)
+	failure := pick(random, failures)
 	disablesEndpoint := r.route.isWebhook() && failure == responsePermanent
 	if !r.route.expresses(failure) || (disablesEndpoint && chance(random, 0.9)) {
-		return responseAccepted, random
+		return responseAccepted
 	}
-	return failure, random
+	return failure
+}
+
+func chooseRetryAfter(random *rand.Rand, r vendorRequest) time.Duration {
+	isToReceiver := r.signature.body != nil
+	switch {
+	case r.response == responseThrottled && (isToReceiver || r.route.isSMS()):
+		return throttleDelay
+	case r.response == responseServerError && isToReceiver && r.route != routeCallback:
+		return pick(random, []time.Duration{0, 10 * time.Second})
+	default:
+		return 0
+	}
+}
+
+func (v *vendors) chooseResponseTime(random *rand.Rand, r vendorRequest) time.Duration {
+	mean := v.plan.responseTimes[r.service]
+	switch m := r.message; {
+	case m == nil || m.isBacklog:
+	case m.hasLongUsedReference:
+		return 2 * time.Second
+	case m.account.has(featureSlow) && chance(random, 0.25):
+		return mean + randomDuration(random, 300*time.Millisecond, 2*time.Second)
+	}
+	return randomDuration(random, mean/2, mean*3/2)
+}
+
+// reactionOf returns what happens after an email has gone out, if anything.
+func reactionOf(m *plannedMessage) reportStatus {
+	switch address := m.recipients[0]; {
+	case strings.HasPrefix(address, "stale"), isFullAddress(address):
+		return reportFailed
+	case strings.HasPrefix(address, "angry"):
+		return reportOptedOut
+	case strings.HasPrefix(address, "weary") && m.fields.Unsubscribe:
+		return reportUnsubscribed
+	default:
+		return ""
+	}
 }
 
 func (v *vendors) scheduleReports(
@@ -304,11 +405,17 @@ func (v *vendors) scheduleReports(
 		}
 	}
 	ending := pick(random, endings)
+	if r.route == routeEmail {
+		ending = reactionOf(r.message)
+	}
 
 	isOdd := r.message.account.has(featureOddReports)
 	statuses := []reportStatus{ending}
 	if isOdd {
 		statuses = subset(random, []reportStatus{reportSent, ending, ending}, 0.8)
+	}
+	if r.route == routeEmail {
+		statuses = filter(statuses, func(status reportStatus) bool { return status != reportSent })
 	}
 	if r.route == routeWhatsApp && ending == reportDelivered && chance(random, 0.5) {
 		statuses = append(statuses, reportRead)
@@ -320,7 +427,8 @@ func (v *vendors) scheduleReports(
 			delay = pick(random, []time.Duration{0, responseDelay, delay, randomDuration(random, 0, 8*time.Second)})
 		}
 		if status != "" {
-			v.reportAfter(delay, deliveryReport{messageID: r.id, status: status}, pick(random, v.cluster.nodeIDs), post)
+			report := deliveryReport{messageID: r.id, message: r.message, status: status}
+			v.reportAfter(delay, report, pick(random, v.cluster.nodeIDs), post)
 		}
 	}
 }
@@ -341,28 +449,34 @@ func (v *vendors) reportAfter(
 		}
 		report.end = time.Now()
 
-		v.cluster.recorder.update(func(h *runHistory) { h.swarm.reports = append(h.swarm.reports, report) })
+		v.record(func(h *swarmHistory) { h.reports = append(h.reports, report) })
 	})
 }
 
 // post sends a report or a reply to a node, and reports whether the node has acknowledged it. Only
 // the path and the query of publicURL matter.
 func (v *vendors) post(node uint16, publicURL string, body []byte) bool {
+	return v.postContent(node, publicURL, "application/json", body)/100 == 2
+}
+
+// postContent returns the status of the response, or 0. The request has every vendor's credentials.
+func (v *vendors) postContent(node uint16, publicURL, contentType string, body []byte) (status int) {
 	ctx, cancel := context.WithTimeout(v.cluster.t.Context(), requestTimeout)
 	defer cancel()
 
 	target, _ := url.Parse(publicURL)
 	req, _ := http.NewRequestWithContext(ctx, http.MethodPost,
 		"http://"+apiAddress(node)+target.RequestURI(), bytes.NewReader(body))
-	req.Header.Set("Content-Type", "application/json")
+	req.Header.Set("Content-Type", contentType)
 	req.Header.Set("X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body))
+	req.SetBasicAuth("relay", bounceSecret)
 
 	resp, err := v.client.Do(req)
 	if err != nil {
-		return false
+		return 0
 	}
 	defer resp.Body.Close()
-	return resp.StatusCode/100 == 2
+	return resp.StatusCode
 }
 
 // writeGatewayFailure writes the responses that look the same from every HTTP stand-in, and reports
@@ -381,37 +495,82 @@ func writeGatewayFailure(w http.ResponseWriter, r response) bool {
 	return true
 }
 
-func writeStatus(w http.ResponseWriter, r response, statuses map[response]int) {
-	if writeGatewayFailure(w, r) || r == responseAccepted {
-		return
+func writeStatus(w http.ResponseWriter, r vendorRequest, statuses map[response]int) {
+	if r.retryAfter > 0 {
+		w.Header().Set("Retry-After", fmt.Sprint(r.retryAfter.Seconds()))
 	}
-	if r == responseThrottled {
-		w.Header().Set("Retry-After", fmt.Sprint(throttleDelay.Seconds()))
+	if !writeGatewayFailure(w, r.response) && r.response != responseAccepted {
+		w.WriteHeader(statuses[r.response])
 	}
-	w.WriteHeader(statuses[r])
 }
 
-func (v *vendors) serveCallback(_ http.ResponseWriter, req *http.Request) {
-	callback := receivedCallback{at: time.Now(), receiver: req.PathValue("receiver")}
-	if json.UnmarshalRead(req.Body, &callback) != nil {
-		return // a notification of another shape
+// readWebhook returns what webhooks and callbacks have in common.
+func readWebhook(req *http.Request) vendorRequest {
+	body, _ := io.ReadAll(req.Body) // the callers reject an incomplete body
+	host, _, _ := net.SplitHostPort(req.Host)
+	return vendorRequest{
+		service: service(host), id: req.Header.Get("webhook-id"), url: "http://" + req.Host + req.URL.Path,
+		signature: signature{req.Header.Get("webhook-signature"), req.Header.Get("webhook-timestamp"), body},
 	}
-	if strings.HasPrefix(callback.Type, "message.") && !callback.Data.Test {
-		v.cluster.recorder.update(func(h *runHistory) { h.swarm.callbacks = append(h.swarm.callbacks, callback) })
+}
+
+func (v *vendors) serveCallback(w http.ResponseWriter, req *http.Request) {
+	callback := receivedCallback{vendorRequest: readWebhook(req)}
+	if json.Unmarshal(callback.signature.body, &callback.callbackBody) != nil {
+		panic(http.ErrAbortHandler)
 	}
+
+	r := &callback.vendorRequest
+	r.route, r.endpoint = routeCallback, req.PathValue("receiver")
+	r.text = fmt.Sprint(callback.Type, callback.Data.Metadata, callback.Data.To, callback.Data.ReplyID)
+	var failures []response
+	for _, account := range v.plan.accounts {
+		if account.name == callback.Account {
+			r.account = account
+		}
+	}
+	if r.account != nil && r.account.has(featureFlakyApp) {
+		failures = filter(transientFailures, func(f response) bool { return f != responseRefused })
+	}
+
+	delay, _ := v.admit(r, failures)
+	var index int
+	v.record(func(h *swarmHistory) {
+		index = len(h.callbacks)
+		h.callbacks = append(h.callbacks, callback)
+	})
+
+	r.await(req.Context(), delay)
+	v.record(func(h *swarmHistory) { h.callbacks[index] = callback })
+	writeStatus(w, *r, webhookStatuses)
 }
 
 func (v *vendors) serveWebhook(w http.ResponseWriter, req *http.Request) {
+	r := readWebhook(req)
 	var body struct {
 		Text string `json:"text"`
 	}
-	_ = json.UnmarshalRead(req.Body, &body) // receive rejects an empty text
+	_ = json.Unmarshal(r.signature.body, &body) // receive rejects an empty text
 
-	r := vendorRequest{
-		route: routeURL, id: req.Header.Get("webhook-id"), text: body.Text,
-		endpoint: req.PathValue("endpoint"), url: "http://" + req.Host + req.URL.Path,
-	}
+	r.route, r.text, r.endpoint = routeURL, body.Text, req.PathValue("endpoint")
 	writeStatus(w, v.receive(req.Context(), r, nil), webhookStatuses)
+}
+
+// fileContent returns the content of an email's file. It fits on one line of base64.
+func fileContent(text, name string) string { return name + " of " + text }
+
+func (v *vendors) serveFile(w http.ResponseWriter, req *http.Request) {
+	r := vendorRequest{service: fileServer, route: routeURL, text: req.PathValue("text")}
+	v.record(func(h *swarmHistory) { r.message = h.messages[r.text] })
+	r.account = r.message.account
+
+	delay, _ := v.admit(&r, filter(r.account.failures, func(f response) bool { return f == responseServerError }))
+	r.await(req.Context(), delay)
+	v.record(func(h *swarmHistory) { h.downloads = append(h.downloads, r) })
+
+	if !writeGatewayFailure(w, r.response) {
+		fmt.Fprint(w, fileContent(r.text, req.PathValue("name")))
+	}
 }
 
 func (v *vendors) serveSMS(w http.ResponseWriter, req *http.Request, provider route) {
@@ -464,8 +623,10 @@ func (v *vendors) serveWhatsApp(w http.ResponseWriter, req *http.Request) {
 	}
 
 	to := "+" + strings.TrimPrefix(body.To, "+")
-	r := vendorRequest{route: routeWhatsApp, id: id, text: body.Text.Body, recipients: []string{to}}
-	switch response := v.receive(req.Context(), r, postReport); {
+	r := vendorRequest{
+		route: routeWhatsApp, id: id, text: body.Text.Body, recipients: []string{to}, providerID: providerID,
+	}
+	switch response := v.receive(req.Context(), r, postReport).response; {
 	case writeGatewayFailure(w, response):
 	case response == responseAccepted:
 		fmt.Fprintf(w, `{"messages": [{"id": %q}]}`, providerID)
@@ -473,6 +634,23 @@ func (v *vendors) serveWhatsApp(w http.ResponseWriter, req *http.Request) {
 		w.WriteHeader(http.StatusBadRequest)
 		fmt.Fprintf(w, `{"error": {"code": %d, "message": %q}}`, metaCodes[response], response)
 	}
+}
+
+// whatsAppReplyBody follows
+// https://developers.facebook.com/docs/whatsapp/cloud-api/webhooks/payload-examples.
+func whatsAppReplyBody(r reply) []byte {
+	type object = map[string]any
+	value := object{
+		"messaging_product": "whatsapp", "metadata": object{"phone_number_id": fakes.WhatsAppNumberID},
+		"messages": []object{{
+			"id": r.id, "from": strings.TrimPrefix(r.phoneNumber, "+"), "timestamp": fmt.Sprint(time.Now().Unix()),
+			"type": "text", "text": object{"body": r.text}, "context": object{"id": r.quoted.providerID},
+		}},
+	}
+	return mustMarshal(object{
+		"object": "whatsapp_business_account",
+		"entry":  []object{{"changes": []object{{"field": "messages", "value": value}}}},
+	})
 }
 
 func (v *vendors) servePush(w http.ResponseWriter, req *http.Request) {
@@ -494,7 +672,7 @@ func (v *vendors) servePush(w http.ResponseWriter, req *http.Request) {
 	response := v.receive(req.Context(), vendorRequest{
 		route: routePush, id: req.Header.Get("Message-Id"), text: body.Message.Notification.Body,
 		recipients: []string{body.Message.Token},
-	}, nil)
+	}, nil).response
 	if writeGatewayFailure(w, response) {
 		return
 	}
@@ -502,62 +680,4 @@ func (v *vendors) servePush(w http.ResponseWriter, req *http.Request) {
 	// fakes.Firebase chooses its error by the start of the device token.
 	req.Body = io.NopCloser(strings.NewReader(`{"message": {"token": "` + firebaseErrors[response] + `:"}}`))
 	v.firebase.ServeHTTP(w, req)
-}
-
-func (v *vendors) startRelay(listener net.Listener) {
-	server := smtp.NewServer(smtp.BackendFunc(func(conn *smtp.Conn) (smtp.Session, error) {
-		return &relaySession{vendors: v, conn: conn}, nil
-	}))
-	server.ErrorLog = log.New(io.Discard, "", 0) // it logs each connection that a fault breaks
-	go func() { _ = server.Serve(listener) }()   // it returns an error when it is closed
-	v.cluster.t.Cleanup(func() {
-		_ = server.Close()
-		_ = listener.Close() // in case Serve has not started yet
-	})
-}
-
-// relaySession is a connection to the mail relay.
-type relaySession struct {
-	vendors    *vendors
-	conn       *smtp.Conn
-	recipients []string
-}
-
-func (s *relaySession) Mail(string, *smtp.MailOptions) error { return nil }
-func (s *relaySession) Reset()                               { s.recipients = nil }
-func (s *relaySession) Logout() error                        { return nil }
-
-func (s *relaySession) Rcpt(address string, _ *smtp.RcptOptions) error {
-	switch {
-	case strings.HasPrefix(address, "gone"):
-		return &smtp.SMTPError{Code: 550, EnhancedCode: smtp.EnhancedCode{5, 1, 1}, Message: "no such user"}
-	case strings.HasPrefix(address, "busy") && time.Now().Unix()%6 < 3:
-		return &smtp.SMTPError{Code: 452, EnhancedCode: smtp.EnhancedCode{4, 2, 2}, Message: "mailbox full"}
-	}
-	s.recipients = append(s.recipients, address)
-	return nil
-}
-
-func (s *relaySession) Data(data io.Reader) error {
-	content, err := io.ReadAll(data)
-	if err != nil {
-		return err
-	}
-	email, err := mail.ReadMessage(bytes.NewReader(content))
-	if err != nil {
-		return err
-	}
-	id, _, _ := strings.Cut(strings.TrimPrefix(email.Header.Get("Message-ID"), "<"), "@")
-
-	response := s.vendors.receive(s.vendors.cluster.t.Context(), vendorRequest{
-		route: routeEmail, id: id, text: email.Header.Get("Subject"), recipients: slices.Clone(s.recipients),
-	}, nil)
-	switch response {
-	case responseAccepted:
-		return nil
-	case responseLost:
-		return s.conn.Conn().Close()
-	default:
-		return smtpReplies[response]
-	}
 }

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -18,11 +19,14 @@ import (
 
 const (
 	platformPrefix      = "partner-" // sorts between the other accounts' names
+	platformReceiver    = "platform" // gets the callbacks of a platform's account that has no URL
 	endpointsPerAccount = 3
 	// meanOperationInterval is the mean time between two operations of an account.
 	meanOperationInterval = 250 * time.Millisecond
 	// largeQuota is the per_day of an account without featureQuota.
 	largeQuota = 100_000
+	// breakerRecoveryTime is circuit_breaker.recovery_time in a swarm.
+	breakerRecoveryTime = 2 * time.Second
 )
 
 // swarm is a workload in which each account uses its own random subset of Forebay's features. See
@@ -34,12 +38,14 @@ type swarm struct {
 	client   *http.Client
 	accounts []*swarmAccount
 
-	secretFiles struct{ token, appSecret, firebaseKey string }
+	secretFiles struct{ token, appSecret, firebaseKey, bounces string }
 	platformKey string
 	replyURL    string // of routeSMS
 
 	// busy holds the names of what somebody is changing; see exclusively.
 	busy sync.Map
+	// secrets holds the newest signing secret of each account and endpoint, and of the platform.
+	secrets sync.Map
 }
 
 // swarmAccount is an account while the swarm runs.
@@ -48,7 +54,7 @@ type swarmAccount struct {
 	vendors          *vendors
 	liveKey, testKey string
 
-	// Only the goroutine that starts the account's operations uses these.
+	planning       sync.Mutex // guards the next two fields while the workload runs
 	messageCount   int
 	recentMessages []*plannedMessage
 
@@ -75,7 +81,7 @@ func (a *accountPlan) callbackReceiver() string {
 	case a.has(featureCallbacks):
 		return a.name
 	case a.has(featurePlatformKey):
-		return "platform"
+		return platformReceiver
 	default:
 		return ""
 	}
@@ -83,12 +89,13 @@ func (a *accountPlan) callbackReceiver() string {
 
 // startSwarm starts the stand-ins and the nodes, and creates the accounts of the plan.
 func startSwarm(c *testCluster, plan *swarmPlan) *swarm {
-	s := &swarm{cluster: c, plan: plan, vendors: startVendors(c), client: sim.Client(c.t)}
+	s := &swarm{cluster: c, plan: plan, vendors: startVendors(c, plan), client: sim.Client(c.t)}
 	s.record(func(h *swarmHistory) { h.plan, h.nodeCount = plan, len(c.nodeIDs) })
 	s.secretFiles.token = c.writeSecret(fakes.WhatsAppToken)
 	s.secretFiles.appSecret = c.writeSecret(fakes.WhatsAppAppSecret)
 	s.secretFiles.firebaseKey = c.writeSecret(
-		fakes.FirebaseKeyFile("http://"+s.vendors.addresses[routePush], fakes.FirebaseKeyID))
+		fakes.FirebaseKeyFile("http://"+s.vendors.addresses[service(routePush)], fakes.FirebaseKeyID))
+	s.secretFiles.bounces = c.writeSecret(bounceSecret)
 
 	c.configureNodes()
 	c.must("write the settings", c.WriteDropIn(s.settings(c.random, "")))
@@ -97,8 +104,9 @@ func startSwarm(c *testCluster, plan *swarmPlan) *swarm {
 
 	operator := s.newActor(nil, c.random)
 	s.platformKey = operator.createKey("", cluster.CreateKeyRequest{
-		IsPlatformKey: true, AccountPrefix: platformPrefix, CallbackURL: s.vendors.callbackURL("platform"),
+		IsPlatformKey: true, AccountPrefix: platformPrefix, CallbackURL: s.vendors.callbackURL(platformReceiver),
 	})
+	operator.readSecret(platformReceiver)
 	var provider struct {
 		ReplyURL string `json:"reply_url"`
 	}
@@ -109,6 +117,7 @@ func startSwarm(c *testCluster, plan *swarmPlan) *swarm {
 		a := s.newActor(&swarmAccount{accountPlan: account, vendors: s.vendors}, c.random)
 		s.accounts = append(s.accounts, a.account)
 		a.createAccount(account.callbackReceiver())
+		a.readSecret(account.name)
 		a.setOwnToken()
 		for slot := range endpointsPerAccount {
 			a.addEndpoint(slot)
@@ -132,7 +141,7 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 		{"pointer": "/status", "values": []reportStatus{reportFailed}, "outcome": "failed"},
 		{"pointer": "/status", "values": []reportStatus{reportOptedOut}, "outcome": "opted_out"},
 	}}
-	origin := func(provider route) string { return "http://" + s.vendors.addresses[provider] }
+	origin := func(provider route) string { return "http://" + s.vendors.addresses[service(provider)] }
 	loopback := []string{"127.0.0.0/8"}
 
 	providers := map[route]object{}
@@ -168,11 +177,15 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 		"channel": "whatsapp", "base_url": origin(routeWhatsApp), "phone_number_id": fakes.WhatsAppNumberID,
 		"access_token_file": s.secretFiles.token, "app_secret_file": s.secretFiles.appSecret,
 	}
+	if account := s.plan.replyAccount(); account != nil {
+		providers[routeSMS]["reply_account"] = account.name
+		providers[routeWhatsApp]["reply_account"] = account.name
+	}
 	providers[routePush] = object{
 		"preset": "fcm", "url": origin(routePush) + "/v1/projects/northwind/messages:send", "allow_cidrs": loopback,
 		"service_account_file": s.secretFiles.firebaseKey, "headers": object{"Message-Id": "{{.ID}}"},
 	}
-	host, port, _ := net.SplitHostPort(s.vendors.addresses[routeEmail])
+	host, port, _ := net.SplitHostPort(s.vendors.addresses[service(routeEmail)])
 	providers[routeEmail] = object{
 		"channel": "email", "host": host, "port": port, "tls": "none", "from": "shop@example.org",
 	}
@@ -185,20 +198,23 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 	return string(mustMarshal(object{
 		"http":      object{"public_url": "http://127.0.0.1"},
 		"providers": providers,
+		"channels":  object{"bounces": object{"secret_file": s.secretFiles.bounces}},
 		"buffer": object{
 			"batch_size": pick(random, []int{1, 3, 1000}), "capacity": pick(random, []any{"auto", 100}),
 			"backpressure_threshold": "auto",
 		},
 		"delivery": object{
-			"base_delay": pick(random, []string{"200ms", "1s"}), "max_delay": "2s",
+			"base_delay": s.plan.baseDelay.String(), "max_delay": s.plan.maxDelay.String(),
 			"default_ttl": defaultTTL.String(), "max_attempts": s.plan.maxAttempts,
 		},
-		"circuit_breaker": object{"recovery_time": "2s", "failure_threshold": s.plan.breakerThreshold},
+		"circuit_breaker": object{
+			"recovery_time": breakerRecoveryTime.String(), "failure_threshold": s.plan.breakerThreshold,
+		},
 	}))
 }
 
-// run lets the accounts work for the given time, and injects the faults meanwhile. It then waits
-// until nothing is pending, and returns the history.
+// run lets the accounts work for the given time, and injects the faults meanwhile. It then heals
+// the stand-ins, waits until nothing is pending, and returns the history.
 func (s *swarm) run(duration time.Duration, faults []fault) *runHistory {
 	c := s.cluster
 	stopWorkload := s.startWorkload()
@@ -206,15 +222,31 @@ func (s *swarm) run(duration time.Duration, faults []fault) *runHistory {
 		time.Sleep(duration / time.Duration(len(faults)+1))
 		c.injectAndRecover(f)
 	}
-	time.Sleep(duration / time.Duration(len(faults)+1))
-	stopWorkload()
+	time.Sleep(duration/time.Duration(len(faults)+1) - lastOutageLead)
 
-	if s.plan.deletionPolicy != "" {
+	endOutage := s.beginLastOutage()
+	backlog := s.plan.backlog
+	if backlog != nil && backlog.isEarly {
+		s.submitBacklog()
+	}
+	time.Sleep(lastOutageLead)
+	losesNode := s.plan.losesNode && !c.isSingleNode()
+	if losesNode {
+		c.injectAndRecover(lostNodeFault)
+	}
+	stopWorkload()
+	if s.plan.deletionPolicy != "" && !losesNode { // a deletion needs all nodes
 		s.newActor(s.accounts[len(s.accounts)-1], c.random).replaceAccount()
+	}
+
+	endOutage()
+	s.vendors.isHealthy.Store(true)
+	s.record(func(h *swarmHistory) { h.healedAt = time.Now() })
+	if backlog != nil && !backlog.isEarly {
+		s.submitBacklog()
 	}
 	s.awaitSettled()
 
-	s.vendors.isHealthy.Store(true)
 	for _, account := range s.accounts {
 		s.newActor(account, c.random).recoverAllEndpoints()
 	}
@@ -230,7 +262,43 @@ func (s *swarm) run(duration time.Duration, faults []fault) *runHistory {
 	return h
 }
 
-// startWorkload starts each account's operations, and the providers' outages. The returned function
+// lastOutageLead is how long the workload goes on after the last outage has begun.
+const lastOutageLead = 3 * time.Second
+
+// beginLastOutage fails the service of the backlog or a random one, so that the healing finds
+// messages that wait for a retry or a circuit breaker.
+func (s *swarm) beginLastOutage() (end func()) {
+	target, r := s.pickService(s.cluster.random)
+	if backlog := s.plan.backlog; backlog != nil && backlog.isEarly {
+		target, r = s.plan.accounts[0].serviceOf(backlog.route), backlog.route
+	}
+
+	if s.plan.lastOutage == "" || !r.expresses(s.plan.lastOutage) {
+		return func() {}
+	}
+	return s.vendors.beginOutage(target, s.plan.lastOutage)
+}
+
+// pickService returns a service that an account uses, and the route to it.
+func (s *swarm) pickService(random *rand.Rand) (service, route) {
+	account := pick(random, s.plan.accounts)
+	if r := pick(random, account.routes); r != routeArchive && chance(random, 0.85) {
+		return account.serviceOf(r), r
+	}
+	return callbackHost(cmp.Or(account.callbackReceiver(), account.name)), routeCallback
+}
+
+func (s *swarm) submitBacklog() {
+	a := s.newActor(s.accounts[0], s.cluster.random)
+	a.account.planning.Lock()
+	messages := a.account.planBacklog(a.random, s.plan.backlog.route)
+	a.account.planning.Unlock()
+
+	s.recordPlanned(messages)
+	a.sendBatch(messages)
+}
+
+// startWorkload starts each account's operations, and the services' outages. The returned function
 // stops them, and waits for the operations that have begun.
 func (s *swarm) startWorkload() (stop func()) {
 	ctx, cancel := context.WithCancel(s.cluster.t.Context())
@@ -264,6 +332,9 @@ func (s *swarm) startWorkload() (stop func()) {
 // planOperation chooses an account's next operation and its messages, and returns the function
 // that performs it. The choices depend on nothing but random.
 func (s *swarm) planOperation(account *swarmAccount, random *rand.Rand) (perform func()) {
+	account.planning.Lock()
+	defer account.planning.Unlock()
+
 	a := s.newActor(account, random)
 	o := pickOperation(a.random, account.operations)
 	if len(account.recentMessages) == 0 {
@@ -310,12 +381,17 @@ func (s *swarm) exclusively(name string, change func()) {
 // awaitSettled waits until no message, callback or report is pending. After a timeout, the checker
 // reports the messages that still are.
 func (s *swarm) awaitSettled() {
-	const quietPolls = 3
+	// Lists are expensive, and a callback follows its message's last status after a moment.
+	const pause, quietPolls = 2 * time.Second, 2
+
 	count := 0
 	pollUntil(func() bool {
 		count++
 		if s.vendors.pendingReports.Load() > 0 || slices.ContainsFunc(s.accounts, s.hasPendingMessages) {
 			count = 0
+		}
+		if count < quietPolls {
+			time.Sleep(pause)
 		}
 		return count == quietPolls
 	})
@@ -323,10 +399,18 @@ func (s *swarm) awaitSettled() {
 
 func (s *swarm) hasPendingMessages(account *swarmAccount) bool {
 	var deletion accountDeletion
-	s.record(func(h *swarmHistory) { deletion = h.deletion })
+	var lastRequestAt time.Time
+	s.record(func(h *swarmHistory) {
+		deletion = h.deletion
+		for _, r := range h.requests {
+			if r.account.name == deletion.account {
+				lastRequestAt = r.start
+			}
+		}
+	})
 	if deletion.account == account.name {
-		// No list shows a deleted account's messages, so wait until all of them would have expired.
-		return time.Since(deletion.end) < 2*defaultTTL
+		// No list shows a deleted account's messages, so wait until their requests have ceased.
+		return time.Since(latest(deletion.end, lastRequestAt)) < 2*defaultTTL
 	}
 
 	a := s.newActor(account, s.cluster.random)
