@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/test/testenv/rafttest"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
@@ -34,7 +35,7 @@ func TestProvidersShareOneConnectionLimit(t *testing.T) {
 		}
 		server.Start()
 		resolver := &outbound.Resolver{Network: sim.NetworkOf(t).Host("node")}
-		cluster := startRaftNode(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute)})
+		cluster := rafttest.Start(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute)})
 		router := &Router{cfg: RouterConfig{Cluster: cluster}, resolver: resolver}
 		router.connections.SetLimit(1)
 		for _, provider := range []config.Provider{

@@ -1,12 +1,12 @@
 package delivery
 
 import (
-	"context"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/appliance/test/testenv/rafttest"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/raftstate/secret"
@@ -26,7 +26,7 @@ func TestProviderSelection(t *testing.T) {
 			"plain":   {RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1, Channels: []string{"email"}},
 			"premium": {RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1, Providers: []string{"fast"}},
 		}
-		ctx, cluster := t.Context(), startRaftNode(t, rateLimiting)
+		ctx, cluster := t.Context(), rafttest.Start(t, rateLimiting)
 		for id, assignment := range map[string]struct {
 			plan      string
 			providers []string
@@ -70,30 +70,4 @@ func TestProviderSelection(t *testing.T) {
 			t.Errorf("channel that is not in the plan: got %+v, want channel_not_in_plan", failure)
 		}
 	})
-}
-
-func startRaftNode(t *testing.T, rateLimiting raftstate.RateLimitSettings) *raftstate.Node {
-	t.Helper()
-	cluster, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), OnFatal: func(err error) {
-		t.Error(err)
-	}, Settings: raftstate.Settings{RateLimiting: rateLimiting}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, stop := context.WithCancel(t.Context())
-	runErr := make(chan error, 1)
-	go func() { runErr <- cluster.Run(ctx) }()
-	t.Cleanup(func() {
-		stop()
-		if err := <-runErr; err != nil {
-			t.Error(err)
-		}
-		if err := cluster.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	if err := cluster.WaitReady(ctx); err != nil {
-		t.Fatal(err)
-	}
-	return cluster
 }
