@@ -122,3 +122,20 @@ func TestReportWithoutAddressIsMatchedByUnguessableProviderID(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestBounceAffectsOnlyAccountsThatItsSourceIsTrustedFor(t *testing.T) {
+	bounce := email.Report{ProviderIDs: []string{sesID}, Address: "ann@example.org",
+		Failure: &message.Failure{Code: message.ReasonBounce}}
+
+	for trusted, want := range map[string]int{"acme": 1, "eve": 0} {
+		store := &storeWithDelayedProviderID{}
+		h := newUnconfiguredHandler(Config{Store: store, Tracker: store, Channels: noCallbackURL{}})
+		isTrustedFor := func(account string) bool { return account == trusted }
+
+		err := h.applyEmailReports(t.Context(), reportSourceIMAP, []email.Report{bounce}, isTrustedFor, 0)
+		if err != nil || len(store.reports) != want || len(store.suppressions) != want {
+			t.Errorf("trusted for %s: got reports %v and suppressions %v, error %v; want %d of each",
+				trusted, store.reports, store.suppressions, err, want)
+		}
+	}
+}

@@ -1,10 +1,14 @@
 package reports
 
 import (
+	"io"
+	"log/slog"
 	"strings"
 	"testing"
+	"time"
 
 	"forebay/appliance/config"
+	"forebay/httpapi"
 	"forebay/sink/channel/gateway"
 	"forebay/wal/message"
 )
@@ -40,5 +44,51 @@ func TestLongBatchOfReportsStaysSmallAndLosesNoStatus(t *testing.T) {
 	got, err := newUnconfiguredHandler(Config{}).parseHTTPReports(newAccountHook(), fields)
 	if len(got) != freeRequestsPerMessage+1 || got[len(got)-1].Status != message.Delivered {
 		t.Errorf("got %d reports and error %v, want the first ones and the delivery", len(got), err)
+	}
+}
+
+// plainTokens issues tokens whose MAC is just a hash of what they name.
+type plainTokens struct{ Channels }
+
+func (plainTokens) ReplyToken(_ string, owner message.AccountID) (string, error) {
+	return gateway.NewReplyToken([]byte(hashText(string(owner))), string(owner)), nil
+}
+
+func (plainTokens) ReportToken(_ string, id message.ID) (string, error) {
+	return gateway.NewReportToken(id, []byte(hashText(id.String()))), nil
+}
+
+type noHookLimit struct{ Limiter }
+
+func (noHookLimit) AdmitHookRequest(string) time.Duration { return 0 }
+
+// An account knows the hook URLs of its own number and messages, and can edit what they name.
+func TestHookTokenIsValidOnlyForItsOwnAccountOrMessage(t *testing.T) {
+	h := newUnconfiguredHandler(Config{Channels: plainTokens{}, Limiter: noHookLimit{},
+		Logger: slog.New(slog.DiscardHandler)})
+	h.providers.Store(&providerSet{byName: map[string]config.Provider{"own": *newAccountHook().provider}})
+	ownID, otherID := message.ID{1}, message.ID{2}
+	replyMAC, reportMAC := []byte(hashText("eve")), []byte(hashText(ownID.String()))
+
+	for _, c := range []struct {
+		name, token  string
+		wantAccepted bool
+	}{
+		{"own replies", gateway.NewReplyToken(replyMAC, "eve"), true},
+		{"another account's replies", gateway.NewReplyToken(replyMAC, "ann"), false},
+		{"own message", gateway.NewReportToken(ownID, reportMAC), true},
+		{"another message", gateway.NewReportToken(otherID, reportMAC), false},
+	} {
+		isAccepted := false
+		readBody := func(bool) ([]byte, error) {
+			isAccepted = true
+			return nil, io.ErrUnexpectedEOF
+		}
+
+		err := h.ReceiveHTTPHook(t.Context(),
+			httpapi.HTTPHookRequest{Provider: "own", Token: c.token, ReadBody: readBody})
+		if isAccepted != c.wantAccepted {
+			t.Errorf("%s: accepted = %v, error %v", c.name, isAccepted, err)
+		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/test/testenv/rafttest"
 	"forebay/raftstate/limiter"
 	"forebay/sink"
 	"forebay/sink/store/embedded"
@@ -200,4 +201,49 @@ func TestInventedStartsAreKeptOnlyBrieflyBeyondTheStorageQuota(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
+}
+
+// fullListStore is a store in which ann and eve have sent to every person, and every suppression
+// list is full. It records the accounts whose lists are changed.
+type fullListStore struct {
+	sink.Store
+	changedAccounts []string
+}
+
+func (*fullListStore) List(context.Context, message.Query) (message.Page, error) {
+	return message.Page{}, nil
+}
+
+func (*fullListStore) ListSenders(context.Context, string, string) ([]string, error) {
+	return []string{"ann", "eve"}, nil
+}
+
+func (s *fullListStore) UpdateSuppressions(_ context.Context, entries []message.Suppression, maxEntries int) error {
+	if maxEntries > 0 {
+		return message.ErrSuppressionListFull
+	}
+	s.changedAccounts = append(s.changedAccounts, entries[0].Account)
+	return nil
+}
+
+func (s *fullListStore) LiftStop(_ context.Context, optIn sink.OptIn) error {
+	s.changedAccounts = append(s.changedAccounts, optIn.Account)
+	return nil
+}
+
+// The owner of a number can invent keywords in anybody's name.
+func TestKeywordAtOwnNumberChangesNoOtherAccountsList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := rafttest.StartWithAccounts(t, "eve")
+		for _, isStop := range []bool{true, false} {
+			store := &fullListStore{}
+			h := newUnconfiguredHandler(Config{Store: store, Cluster: cluster})
+
+			k := keyword{sender: keywordSender{"own", "+4915112345678", "eve"}, isStop: isStop}
+			err := h.applyKeyword(t.Context(), k)
+			if err != nil || !slices.Equal(store.changedAccounts, []string{"eve"}) {
+				t.Errorf("STOP = %v: changed the lists of %q, error %v", isStop, store.changedAccounts, err)
+			}
+		}
+	})
 }

@@ -50,3 +50,25 @@ func TestOneUnsubscribeLinkRunsOneQueryAtATime(t *testing.T) {
 		}
 	})
 }
+
+// signingChannels issues unsubscribe tokens whose signature is just a hash of the ID.
+type signingChannels struct{ namelessChannels }
+
+func (signingChannels) UnsubscribeToken(id message.ID) (string, error) {
+	return id.String() + "." + hashText(id.String()), nil
+}
+
+func TestUnsubscribeLinkIsValidOnlyForItsOwnMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newUnconfiguredHandler(Config{Tracker: slowTracker{}, Channels: signingChannels{}})
+		own := message.RandomID(time.Now(), 1, message.Normal)
+		other := message.RandomID(time.Now(), 1, message.Normal)
+
+		for _, id := range []message.ID{own, other} {
+			_, err := h.Unsubscribe(t.Context(), id.String()+"."+hashText(own.String()), true)
+			if (err == nil) != (id == own) {
+				t.Errorf("signed for this message = %v: got %v", id == own, err)
+			}
+		}
+	})
+}

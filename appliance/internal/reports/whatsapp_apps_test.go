@@ -1,14 +1,18 @@
 package reports
 
 import (
+	"context"
 	"crypto/hmac"
 	"crypto/sha256"
 	"fmt"
 	"maps"
+	"net/http"
 	"slices"
 	"testing"
+	"testing/synctest"
 
 	"forebay/appliance/config"
+	"forebay/appliance/test/testenv/rafttest"
 	"forebay/sink/channel/whatsapp"
 	"forebay/wal/message"
 )
@@ -59,4 +63,72 @@ func TestOnlySignatureIdentifiesWhatsAppApp(t *testing.T) {
 			}
 		}
 	}
+}
+
+// assignedAccounts lets only the listed accounts have their own numbers.
+type assignedAccounts struct {
+	Channels
+	ids []message.AccountID
+}
+
+func (a assignedAccounts) MayOwnNumberAt(_ string, id message.AccountID) bool {
+	return slices.Contains(a.ids, id)
+}
+
+// The signature of a request proves which app has sent it, but not that the app has the number.
+func TestAppReceivesRepliesOnlyForAccountsThatHaveTheirNumberAtIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := rafttest.StartWithAccounts(t, "ann", "bob", "unassigned")
+		rafttest.PutNumber(t, cluster, "ann", "own", "1")
+		rafttest.PutNumber(t, cluster, "bob", "of-another-app", "2")
+		rafttest.PutNumber(t, cluster, "unassigned", "own", "3")
+
+		cfg := &Config{Cluster: cluster, Channels: assignedAccounts{ids: []message.AccountID{"ann", "bob"}}}
+		app := &whatsAppApp{perAccountProviders: []string{"own"}}
+		for number, want := range map[string]message.AccountID{"1": "ann", "2": "", "3": ""} {
+			if r, ok := app.receiverOf(number, cfg); r.owner != want || ok != (want != "") {
+				t.Errorf("number %s: got %+v, %v, want the owner %q", number, r, ok, want)
+			}
+		}
+	})
+}
+
+// silentChannels takes no notice of reports.
+type silentChannels struct{ Channels }
+
+func (silentChannels) MessageSigner() (func(string, message.ID) string, error) {
+	return func(string, message.ID) string { return "" }, nil
+}
+
+func (silentChannels) ObserveReports([]message.Report) {}
+
+func (silentChannels) RecordReport(string) {}
+
+type discardingWAL struct{ WAL }
+
+func (discardingWAL) AppendBatch(context.Context, []*message.Message, []message.Receipt) error {
+	return nil
+}
+
+func TestAppCanReportOnlyOnItsOwnNumbers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := &storeWithDelayedProviderID{}
+		h := newUnconfiguredHandler(Config{Cluster: rafttest.StartWithAccounts(t), Tracker: store,
+			Channels: silentChannels{}, Limiter: noHookLimit{}, WAL: discardingWAL{}})
+		h.providers.Store(&providerSet{whatsAppApps: newTenantApps(2)})
+
+		for _, number := range []string{"0", "1"} {
+			body := fmt.Appendf(nil, `{"object": "whatsapp_business_account", "entry": [{"changes": [{
+				"field": "messages", "value": {"metadata": {"phone_number_id": %q},
+				"statuses": [{"id": "wamid.1", "status": "delivered", "timestamp": "1750000000"}]}}]}]}`, number)
+			header := http.Header{"X-Hub-Signature-256": {signReport("secret-0", body)}}
+			if err := h.ReceiveReport(t.Context(), "whatsapp", header, body); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		if len(store.reports) != 1 || store.reports[0].PhoneNumberID != "0" {
+			t.Errorf("got %+v, want only the report for the number 0", store.reports)
+		}
+	})
 }
