@@ -3,6 +3,7 @@ package erasure
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -53,4 +54,33 @@ func TestPendingMessageSearchOfLargeWALDoesNotTimeOut(t *testing.T) {
 			t.Errorf("hasPendingLocal = %+v, %v; want false, nil", hasPending, err)
 		}
 	})
+}
+
+// listWAL holds emails, whose IDs start with their index.
+type listWAL struct {
+	tracking.WAL
+	messages []message.Message
+}
+
+func (w listWAL) FindByPayload(_ context.Context, match func([]byte) bool) (ids []message.ID, _ error) {
+	for i, m := range w.messages {
+		m.Channel = message.ChannelEmail
+		if match(m.AppendEncoded(nil)) {
+			ids = append(ids, message.ID{byte(i)})
+		}
+	}
+	return ids, nil
+}
+
+// Deleting an account cancels the messages that this search finds.
+func TestWALSearchOmitsOtherAccountsThatMentionTheName(t *testing.T) {
+	wal := listWAL{messages: []message.Message{
+		{Account: "acme2"}, {Account: "acme"}, {Account: "acme~2"}, {Account: "other", Body: "acme"},
+	}}
+	eraser := New(Config{Tracker: tracking.New(tracking.Config{WAL: wal})})
+
+	ids, err := eraser.listAccountIDsInWAL(t.Context(), "acme")
+	if want := []message.ID{{1}}; err != nil || !slices.Equal(ids, want) {
+		t.Errorf("got %v, %v, want %v", ids, err, want)
+	}
 }
