@@ -89,3 +89,32 @@ func TestAPIKeyCreationIsIdempotent(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyPlatformKeyCanNameAnAccountAndOnlyUnderItsPrefix(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		accountKey := node.createAccountsWithKeys(t, 2)[0]
+		_, platformKey, err := node.CreateKey(t.Context(), account.Key{AccountPrefix: "acct-0"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		link, err := node.SignPortalKey(accountKey, "acct-0", time.Now().Add(time.Hour))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		p, err := node.Authenticate(platformKey, message.AccountID("acct-0").Name())
+		if err != nil || p.Account != "acct-0" {
+			t.Errorf("platform key within its prefix: got %+v, %v", p, err)
+		}
+
+		for kind, key := range map[string]string{"account key": accountKey, "platform key": platformKey, "link": link} {
+			for _, other := range []message.AccountID{"acct-1", "missing"} {
+				if p, err := node.Authenticate(key, other.Name()); !errors.Is(err, message.ErrAccountMismatch) {
+					t.Errorf("%s for %s: got %q and %v, want ErrAccountMismatch", kind, other, p.Account, err)
+				}
+			}
+		}
+	})
+}

@@ -99,3 +99,17 @@ func TestWithdrawnPermissionsStayWithdrawn(t *testing.T) {
 		}
 	}
 }
+
+// After a restore, a new account can get the ID of one that the backup lacked.
+func TestPermissionsOfAnotherAccountWithTheSameIDAreNotApplied(t *testing.T) {
+	s, newer := stateWithAccounts(t, "a"), stateWithAccounts(t)
+	other := CreateAccount{ID: "a", Plan: "basic", CallbackURL: "https://other/", Secret: "other", At: testTime(1)}
+	if err := newer.CreateAccount(other).Err; err != nil {
+		t.Fatal(err)
+	}
+
+	s.ApplyPermissionsFrom(newer)
+	if got := s.AccountsByID.Get("a"); got.CallbackURL != "" || got.WebhookSecret.Secret == other.Secret {
+		t.Errorf("got the callback URL %q and the secret %q", got.CallbackURL, got.WebhookSecret.Secret)
+	}
+}

@@ -44,3 +44,13 @@ func TestRestoreKeepsPlatformsLatestURLAndSecret(t *testing.T) {
 		t.Errorf("got %+v", p)
 	}
 }
+
+func TestPlatformsShareNoAccounts(t *testing.T) {
+	for prefix, wantCreated := range map[string]bool{"shop-eu-": false, "shop": false, "": false, "shop2-": true} {
+		key := Key{ID: "second", AccountPrefix: prefix}
+		err := stateWithPlatforms("shop-").CreatePlatformKey(CreatePlatformKey{Key: key}).Err
+		if (err == nil) != wantCreated {
+			t.Errorf("%s* beside shop-*: got %v, want created = %v", prefix, err, wantCreated)
+		}
+	}
+}

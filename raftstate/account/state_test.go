@@ -620,3 +620,18 @@ func TestRestoreKeepsCurrentSecrets(t *testing.T) {
 		t.Errorf("got %+v, want only the new secret to be valid", k)
 	}
 }
+
+func TestRepeatedKeyCreationNeverReturnsKeyOfAnotherOwner(t *testing.T) {
+	for _, c := range []struct{ first, second Key }{
+		{Key{ID: keyID(0), Account: "a"}, Key{ID: keyID(0), Account: "b"}},
+		{Key{ID: keyID(0), AccountPrefix: "a"}, Key{ID: keyID(0), AccountPrefix: "b"}},
+	} {
+		s := stateWithAccounts(t, "a", "b")
+		if err := s.CreateKey(c.first).Err; err != nil {
+			t.Fatal(err)
+		}
+		if r := s.CreateKey(c.second); r.Err == nil || r.Err.Kind != rejection.IdempotencyMismatch {
+			t.Errorf("%+v: got %+v, want IdempotencyMismatch", c.second, r)
+		}
+	}
+}

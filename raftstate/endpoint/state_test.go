@@ -318,3 +318,12 @@ func TestValidateRejectsReservedAndMalformedHeaders(t *testing.T) {
 		}
 	}
 }
+
+func TestImportRejectsEndpointThatAnotherAccountHas(t *testing.T) {
+	for account, wantRejected := range map[string]bool{"a": false, "b": true} {
+		added, err := newStateWithEndpoint(t).Import(newTestEndpoint("one", account))
+		if added || (err != nil) != wantRejected {
+			t.Errorf("account %s: added = %v, error %v; want rejected = %v", account, added, err, wantRejected)
+		}
+	}
+}
