@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -105,6 +106,33 @@ func TestURLSetByPortalUserMayReachOnlyPublicHosts(t *testing.T) {
 				"Content-Type", mediaTypeJSON)
 			if rec.Code >= 300 || endpoints.ByID.Get("ep_new").PublicAddressesOnly != step.wantPublicOnly {
 				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID.Get("ep_new"))
+			}
+		}
+	})
+}
+
+// The holder of a portal link is the account's customer, and may see less than the account.
+func TestPortalLinkReachesNoMessagesToHiddenEndpoint(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		endpoints := newFakeEndpoints(t)
+		f, _ := newLifecycleFixture(t, func(c *Config) { c.Endpoints = endpoints })
+
+		for _, isHidden := range []bool{false, true} {
+			to := endpoint.NewID()
+			endpoints.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: to, Account: testAccount,
+				URL: secret.URL("https://a.example/" + to), HiddenFromPortal: isHidden}, 10)
+			receipt, _ := f.wal.Append(t.Context(),
+				&message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: to, Body: "x"})
+			id := receipt.ID.String()
+
+			list := f.do("GET", "/v1/messages?endpoint="+to, "", "Authorization", "Bearer "+portalKey)
+			if list.Code != http.StatusOK || strings.Contains(list.Body.String(), id) == isHidden {
+				t.Errorf("list, hidden = %v: %d %s", isHidden, list.Code, list.Body)
+			}
+
+			resend := f.do("POST", "/v1/messages/"+id+"/resend", "", "Authorization", "Bearer "+portalKey)
+			if (resend.Code == http.StatusNotFound) != isHidden {
+				t.Errorf("resend, hidden = %v: %d %s", isHidden, resend.Code, resend.Body)
 			}
 		}
 	})

@@ -110,3 +110,13 @@ func TestOnlyPossibleChangesCountAsOperatorChanges(t *testing.T) {
 		}
 	}
 }
+
+func TestAuditFilterOmitsOtherAccountsThatMentionTheName(t *testing.T) {
+	l := &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
+	recordAccountEntry(l, "shop", "own", true)
+	recordAccountEntry(l, "blog", "shop", true)
+
+	if got := l.latestMatchingLines("shop", ""); len(got) != 1 || !strings.Contains(string(got[0]), `"own"`) {
+		t.Errorf("got %s, want only the entry of shop", got)
+	}
+}
