@@ -49,3 +49,21 @@ func TestTestCallbackIsSignedWithPlatformsTestSecret(t *testing.T) {
 		t.Errorf("got %q and %v, want the test secret instead of %s", secrets, err, live.Secret)
 	}
 }
+
+// An account chooses the body of its webhooks. With its platform's signature, such a body would
+// pass for a callback of any of the platform's accounts.
+func TestPlatformsSecretSignsOnlyCallbacks(t *testing.T) {
+	platformSecret := message.GenerateWebhookSecret()
+	c := New(Config{Accounts: accountsOfPlatform{
+		staticSecret{Secret: message.GenerateWebhookSecret()},
+		account.Platform{Secret: secret.Signing{Secret: secret.Text(platformSecret)}},
+	}})
+
+	for _, isCallback := range []bool{true, false} {
+		target, err := c.resolveTarget(&message.Message{To: "https://example.org/", IsCallback: isCallback})
+		isSigned := slices.Contains(target.activeSecrets(time.Now()), platformSecret)
+		if err != nil || isSigned != isCallback {
+			t.Errorf("callback = %v: signed by the platform = %v, error %v", isCallback, isSigned, err)
+		}
+	}
+}
