@@ -216,3 +216,29 @@ func TestChangedDeliveriesAreSentWithTheirContent(t *testing.T) {
 		}
 	})
 }
+
+func TestCancelAllSparesOtherAccountsMessageInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		var once sync.Once
+		attemptDuringRead := interceptedQueue{queue, func([]*sink.Delivery) {
+			once.Do(func() {
+				queue.insert(true, newWebhook("other", "b", 0))
+				time.Sleep(time.Second)
+			})
+		}}
+		cfg := dispatch.Config{Settings: webhookSettings(newDeferringChannel())}
+		h := startDispatcherWithWrappedQueue(t, queue, attemptDuringRead, cfg)
+		defer h.stop()
+
+		queue.insert(true, newWebhook("acme", "a", 0))
+		time.Sleep(time.Second)
+		if err := h.CancelAll(t.Context(), "acme", func(message.CancelCounts) {}); err != nil {
+			t.Fatal(err)
+		}
+
+		if n := queue.countByStatus(); n[message.Canceled] != 1 {
+			t.Errorf("got %v, want only the message of acme canceled", n)
+		}
+	})
+}
