@@ -18,6 +18,8 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		a, b := startNode(t, pg, pg.URL(), 1), startNode(t, pg, pg.URL(), 2)
 		acceptedByB := b.gen.webhookRecords(maxPredecessorsPerQueue)
 		b.gen.nodeNumber = 1 // one generator, so that the following IDs are higher
+		ofOtherAccount := b.gen.webhookRecords(1)[0]
+		ofOtherAccount.Account = "other"
 		acceptedByA := b.gen.webhookRecords(3)
 		a.insert(t, acceptedByA[1])
 		key := a.readyDeliveries(t)[0].Subqueue()
@@ -37,6 +39,8 @@ func TestOrderedReadFindsPredecessorsInOtherQueues(t *testing.T) {
 		expect("too many earlier messages to search", true)
 		b.markDelivered(t, b.readyDeliveries(t))
 		expect("no messages", false)
+		b.insert(t, ofOtherAccount)
+		expect("an earlier message of another account", false)
 		b.insert(t, append(b.gen.webhookRecords(2), acceptedByA[0])...)
 		expect("an earlier message of the same node", true)
 	})

@@ -111,6 +111,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"unreported messages become final", s.testMessagesWithoutReportBecomeFinal},
 			{"find by provider ID", s.testFindByProviderID},
 			{"suppression scopes", s.testSuppressionScopes},
+			{"suppression lists are separate", s.testSuppressionListsAreSeparate},
 			{"entries of one address", s.testEntriesOfOneAddress},
 			{"START never lifts a later STOP", s.testStartNeverLiftsLaterStop},
 			{"list senders", s.testListSenders},

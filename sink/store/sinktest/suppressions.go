@@ -374,6 +374,37 @@ func (s *storeSuite) testSuppressionScopes(t *testing.T) {
 	}
 }
 
+// testSuppressionListsAreSeparate checks that an account's entries block only its own messages, and
+// that no other account can remove them.
+func (s *storeSuite) testSuppressionListsAreSeparate(t *testing.T) {
+	const ann, phone = "separate@example.org", "+4915100000002"
+	n, account, neighbor := s.newNode(), s.newAccount(), s.newAccount()
+	insertBoth := func(account string) []message.Record {
+		records := []message.Record{
+			n.acceptMessage(message.Message{Account: account, Channel: message.ChannelEmail, To: ann}),
+			n.acceptMessage(message.Message{Account: account, Channel: message.ChannelHTTP, To: phone}),
+		}
+		for i := range records {
+			records[i].Destination = "provider"
+		}
+		s.insert(t, records...)
+		return records
+	}
+
+	pending := insertBoth(neighbor)
+	s.updateSuppressions(t, newStop(account, phone, "a"),
+		message.Suppression{Account: account, Address: ann, Reason: message.ReasonBounce})
+	for _, r := range append(pending, insertBoth(neighbor)...) {
+		checkEqual(t, "neighbor's message to "+r.To, s.get(t, neighbor, r.ID).Status, message.Queued)
+	}
+
+	s.setSuppression(t, neighbor, ann, "")
+	s.setSuppression(t, neighbor, phone, "")
+	for _, r := range insertBoth(account) {
+		checkEqual(t, "own message to "+r.To, s.get(t, account, r.ID).Status, message.Suppressed)
+	}
+}
+
 // testEntriesOfOneAddress checks that the entries of an address are listed, counted and lifted one
 // by one, and removed by scope or together.
 func (s *storeSuite) testEntriesOfOneAddress(t *testing.T) {
