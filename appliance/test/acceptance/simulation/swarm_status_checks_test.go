@@ -390,9 +390,31 @@ func (c *checker) checkUsage() {
 		}
 
 		// Erased messages still count.
-		holds := maps.Equal(state.usage, want) || (len(c.swarm.erasures) > 0 && state.usage.covers(want))
+		agrees := func(want tally) bool {
+			return maps.Equal(state.usage, want) || (len(c.swarm.erasures) > 0 && state.usage.covers(want))
+		}
+		holds := agrees(want) || c.excuse(outcomeRecordedLate, agrees(c.withLateRecipients(want, state)))
 		c.expect(holds, nil, "the usage of %s is %v, but it lists %v", state.account.name, state.usage, want)
 	}
+}
+
+// withLateRecipients moves recipients from expired to sent, as far as late outcomes explain the
+// usage. An email with several recipients stays expired after such an outcome.
+func (c *checker) withLateRecipients(want tally, state accountState) tally {
+	lateCount := 0
+	for _, m := range c.messages {
+		isExpiredEmail := m.planned.account == state.account && len(m.planned.recipients) > 1 && m.is("expired")
+		if isExpiredEmail && c.mayRecordOutcomeLate(m, m.messageView) {
+			lateCount += len(m.planned.recipients)
+		}
+	}
+
+	moved := maps.Clone(want)
+	count := min(lateCount, max(0, want["email expired"]-state.usage["email expired"]))
+	moved.add("email", "expired", -count)
+	moved.add("email", "sent", count)
+	maps.DeleteFunc(moved, func(_ string, count int) bool { return count == 0 })
+	return moved
 }
 
 func (c *checker) addUsage(usage tally, view messageView) {
