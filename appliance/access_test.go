@@ -191,9 +191,6 @@ func checkPublicRules(t *testing.T, routes ...string) {
 			response, err := n.Client.Do(r)
 			must(t, route, err)
 			defer response.Body.Close()
-			if response.Header.Get("Content-Type") == "text/event-stream" {
-				return ""
-			}
 			text, err := io.ReadAll(response.Body)
 			must(t, route, err)
 			return string(text)

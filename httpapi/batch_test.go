@@ -589,3 +589,79 @@ func (l countingWAL) AppendBatch(ctx context.Context, messages []*message.Messag
 	}
 	return nil
 }
+
+// revocableKeyService is a KeyService whose keys a test can revoke, suspend or make unavailable.
+type revocableKeyService struct {
+	fakeKeyService
+	keyState atomic.Int32 // one of the constants below
+}
+
+const (
+	keyStateValid int32 = iota
+	keyStateRevoked
+	keyStateSuspended
+	keyStateCannotValidate // the API key cannot be validated at the moment
+)
+
+func (k *revocableKeyService) Authenticate(key string, name message.AccountName) (Principal, error) {
+	principal, err := k.fakeKeyService.Authenticate(key, name)
+	switch k.keyState.Load() {
+	case keyStateRevoked:
+		return Principal{}, message.ErrUnknownAPIKey
+	case keyStateSuspended:
+		principal.Suspended = true
+	case keyStateCannotValidate:
+		return Principal{}, message.ErrUnavailable
+	}
+	return principal, err
+}
+
+// A running batch request ends when its API key is revoked or its account is suspended. It continues
+// if the server is temporarily unable to check the key.
+func TestRevokingAPIKeyEndsItsBatch(t *testing.T) {
+	for name, test := range map[string]struct {
+		state int32
+		code  string
+	}{"revoked": {keyStateRevoked, "unauthenticated"}, "suspended": {keyStateSuspended, "suspended"}} {
+		t.Run(name, func(t *testing.T) {
+			runOnNetHTTP(t, func(t *testing.T) {
+				keys := &revocableKeyService{}
+				f := newFixture(t, func(c *Config) { c.Keys = keys })
+				addr := f.serve(t)
+
+				bodyReader, bodyWriter := io.Pipe()
+				scanners := make(chan *bufio.Scanner, 1)
+				go func() { scanners <- bufio.NewScanner(sendBatch(t, addr, bodyReader).Body) }()
+				fmt.Fprintln(bodyWriter, validMessage)
+				lines := <-scanners
+				readLine := func() string {
+					if !lines.Scan() {
+						return "the end"
+					}
+					return lines.Text()
+				}
+				if got := readLine(); !strings.Contains(got, `"id"`) {
+					t.Fatalf("first line: got %s, want an ID", got)
+				}
+				keys.keyState.Store(keyStateCannotValidate)
+				time.Sleep(apiKeyRecheckInterval)
+				synctest.Wait()
+				fmt.Fprintln(bodyWriter, validMessage)
+				if got := readLine(); !strings.Contains(got, `"id"`) {
+					t.Errorf("while the key cannot be checked: got %s, want an ID", got)
+				}
+
+				keys.keyState.Store(test.state)
+				time.Sleep(apiKeyRecheckInterval)
+				fmt.Fprintln(bodyWriter, validMessage)
+				defer bodyWriter.Close()
+				if got := readLine(); !strings.Contains(got, test.code) {
+					t.Fatalf("line after the key became invalid: got %s, want %s", got, test.code)
+				}
+				if got := readLine(); got != "the end" {
+					t.Errorf("after the rejection: got %s, want the end of the response", got)
+				}
+			})
+		})
+	}
+}

@@ -50,8 +50,8 @@ func runOnEventLoop(t *testing.T, test func(t *testing.T)) {
 }
 
 // runOnNetHTTP runs the given test function with a virtual clock. Under a virtual clock, newFixture
-// disables the event loop, so net/http serves all requests. Some timeouts, such as those of batches
-// and streams, exist only under net/http. To test them, use runOnNetHTTP instead of
+// disables the event loop, so net/http serves all requests. Some timeouts, such as those of
+// batches, exist only under net/http. To test them, use runOnNetHTTP instead of
 // runOnEventLoopAndNetHTTP.
 func runOnNetHTTP(t *testing.T, test func(t *testing.T)) {
 	t.Helper()

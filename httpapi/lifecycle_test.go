@@ -641,3 +641,29 @@ func TestSuppressionImportCountsTheSkippedRows(t *testing.T) {
 		}
 	})
 }
+
+// A client that cancels by client_ref repeats the request while has_more is true. has_more must
+// become false once no matching message is pending, however many finished ones are in the store.
+func TestRepeatedCancelByClientRefTerminates(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f, lifecycle := newLifecycleFixture(t)
+		for range minPartialSearchResult + 1 {
+			receipt, err := f.wal.Append(t.Context(),
+				&message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			lifecycle.pendingRecords = append(lifecycle.pendingRecords,
+				message.Record{ID: receipt.ID, Message: message.Message{Account: "acme", ClientRef: "r"}})
+		}
+		for _, hasMore := range []bool{true, false} {
+			rec := f.do("POST", "/v1/messages/cancel?client_ref=r", "")
+			if want := fmt.Sprintf(`"has_more":%v`, hasMore); rec.Code != 200 ||
+				!strings.Contains(rec.Body.String(), want) {
+				t.Errorf("with %d pending messages: got %d %.100s …, want %s",
+					len(lifecycle.pendingRecords), rec.Code, rec.Body, want)
+			}
+			lifecycle.pendingRecords = nil // from now on, no message is pending
+		}
+	})
+}

@@ -102,13 +102,10 @@ func (s *routeSample) sendTo(w http.ResponseWriter, header ...string) {
 		contentType = mediaTypeCSV
 	}
 	header = append([]string{"Content-Type", contentType}, header...)
-	r := newRequest(s.route.method, path+"?"+s.query, s.body, header...)
-	ctx, cancel := context.WithTimeout(r.Context(), time.Minute) // ends a stream
-	defer cancel()
-	s.Handler().ServeHTTP(w, r.WithContext(ctx))
+	s.Handler().ServeHTTP(w, newRequest(s.route.method, path+"?"+s.query, s.body, header...))
 }
 
-// duplexRecorder has the methods of a connection that the streaming routes need.
+// duplexRecorder has the methods of a connection that the route for batches needs.
 type duplexRecorder struct{ *httptest.ResponseRecorder }
 
 func (duplexRecorder) EnableFullDuplex() error          { return nil }

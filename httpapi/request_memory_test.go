@@ -1,8 +1,11 @@
 package httpapi
 
 import (
+	"bufio"
 	"context"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -134,6 +137,58 @@ func TestQueuedErrorsOfABatchAreCharged(t *testing.T) {
 		}
 		if n := strings.Count(w.Body.String(), `"pointer"`); n != count*problem.MaxErrors {
 			t.Errorf("got %d errors for %d lines, want %d each", n, count, problem.MaxErrors)
+		}
+	})
+}
+
+// Unauthenticated clients can hold memory by sending incomplete request bodies to /hooks. That must
+// not block message submissions. Bodies sent to /hooks therefore have a separate memory budget.
+func TestProviderHookBodiesUseSeparateMemoryBudget(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.Hooks = &fakeHookHandler{} })
+		addr := f.serve(t)
+		const sentBytes = maxProviderReportBytes - 1
+		body := strings.Repeat("x", sentBytes)
+		sendHookHeaders := func() net.Conn {
+			conn := dial(t, addr)
+			fmt.Fprintf(conn, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\n%s: sha256=00\r\nContent-Length: %d\r\n\r\n",
+				headerHubSignature, maxProviderReportBytes)
+			return conn
+		}
+		for range 50 { // Start 50 requests that send their headers but no body.
+			sendHookHeaders()
+		}
+		eventually(t, "the requests without a body are connected", func() bool { return f.Server().OpenConns() >= 50 })
+		rejectedCount := 0
+		for range 3 { // each request sends all but the last byte of its body
+			reservedBefore := f.reportBodyBudget.BytesInUse()
+			conn := sendHookHeaders()
+			go io.WriteString(conn, body)
+			statusLine := make(chan string, 1)
+			go func() {
+				line, _ := bufio.NewReader(conn).ReadString('\n')
+				statusLine <- line
+			}()
+			eventually(t, "the body is buffered or rejected", func() bool {
+				select {
+				case line := <-statusLine:
+					if !strings.Contains(line, "503") {
+						t.Fatalf("body over the budget: got %q, want 503", line)
+					}
+					rejectedCount++
+					return true
+				default:
+					return f.reportBodyBudget.BytesInUse() >= reservedBefore+sentBytes
+				}
+			})
+			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 202 {
+				t.Errorf("concurrent submission: got %d %s, want 202", rec.Code, rec.Body)
+			}
+		}
+		if budgetBytes := int64(2 * maxProviderReportBytes); rejectedCount == 0 ||
+			f.reportBodyBudget.BytesInUse() > budgetBytes {
+			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes",
+				rejectedCount, f.reportBodyBudget.BytesInUse(), budgetBytes)
 		}
 	})
 }

@@ -8,14 +8,14 @@ import (
 	"forebay/wal/message"
 )
 
-// StatusUpdate is the JSON payload of a notification to an account, sent on GET /v1/stream or to a
-// callback URL. It reports one of these events:
+// StatusUpdate is the JSON payload of a notification that is sent to an account's callback URL. It
+// reports one of these events:
 //
 //   - A message's status has changed.
 //   - An endpoint is failing or has been disabled.
 //   - A quota is running out.
-//   - A person has replied. Replies go only to callback URLs.
-//   - An email has bounced, or its recipient has complained or unsubscribed. The same applies.
+//   - A person has replied.
+//   - An email has bounced, or its recipient has complained or unsubscribed.
 type StatusUpdate struct {
 	Type      string            `json:"type"`
 	Timestamp message.Timestamp `json:"timestamp"`

@@ -40,7 +40,7 @@ type Inputs map[string]Callers
 // authenticated request does. A Rule does not cover other headers, such as those for content
 // negotiation and tracing, because browsers and proxies add them.
 var ControlledHeaders = []string{
-	"Forebay-Account", "Forebay-Plan", "Idempotency-Key", "If-Match", "Last-Event-Id", "Prefer",
+	"Forebay-Account", "Forebay-Plan", "Idempotency-Key", "If-Match", "Prefer",
 }
 
 // CallersOf returns who may send the named input. The set is empty if the input is not declared.

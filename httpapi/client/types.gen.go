@@ -1183,9 +1183,6 @@ type Page struct {
 
 	// NextCursor The cursor for the next page. Present if `has_more` is true.
 	NextCursor string `json:"next_cursor,omitempty,omitzero"`
-
-	// UnreachableNodes Never present since release 0.4.0.
-	UnreachableNodes []int `json:"unreachable_nodes,omitempty,omitzero"`
 }
 
 // PortalLink defines model for PortalLink.

@@ -6,7 +6,6 @@ import * as endpointView from "./endpoint.js";
 import * as overviewView from "./overview.js";
 import { platformName } from "./components.js";
 
-// The portal polls instead of streaming, because open streams count against the account's plan.
 const pollIntervalMs = 5000;
 
 let latestRefreshID = 0; // only the latest refresh may render its results

@@ -4,7 +4,7 @@
 // The files, by topic:
 //
 //	nodes and clusters     node.go, process.go, cluster.go, configfile.go
-//	API clients            client.go, admin.go, stream.go, erasure.go
+//	API clients            client.go, admin.go, erasure.go
 //	checking results       ledger.go, acceptancelog.go, rows.go, webhooks.go, eventually.go
 //	fault injection        disk.go, stall.go, clock.go, network.go, proxy.go
 //	memory limits          memory.go, cgroup.go

@@ -327,56 +327,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/stream": {
-        parameters: {
-            query?: never;
-            header?: {
-                /**
-                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
-                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
-                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
-                 */
-                "Forebay-Account"?: components["parameters"]["Account"];
-                /**
-                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
-                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
-                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
-                 *     account, as the platform's plan.
-                 *
-                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
-                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
-                 *     new account.
-                 */
-                "Forebay-Plan"?: components["parameters"]["Plan"];
-            };
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * Stream status updates for the account's messages
-         * @deprecated
-         * @description **Release 0.9.0 removes this route. Use callbacks instead.** A stream shows only the updates of the node that
-         *     serves it, so on three nodes it misses about two thirds of them, without a `gap` event. An account can have four
-         *     streams open on a node, and four more with test keys. A further request gets 503 `overloaded`.
-         *
-         *     The node streams the account's status updates in real time as server-sent events. The updates are the same ones
-         *     that Forebay posts as callbacks; see `webhooks` in this document. The name of each server-sent event is the
-         *     update's `type`.
-         *
-         *     To resume after a lost connection, send the ID of the last update that you received in `Last-Event-ID`. If some
-         *     of the missed updates are no longer in memory, the stream starts with an event named `gap`. Forebay closes the
-         *     stream if you read too slowly or if the node is under high load. You can then reconnect.
-         */
-        get: operations["streamStatusUpdates"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/usage": {
         parameters: {
             query?: never;
@@ -2692,8 +2642,6 @@ export interface components {
             has_more: boolean;
             /** @description The cursor for the next page. Present if `has_more` is true. */
             next_cursor?: string;
-            /** @description Never present since release 0.4.0. */
-            unreachable_nodes?: number[];
         };
         Readiness: {
             /** @enum {string} */
@@ -2874,7 +2822,7 @@ export interface components {
          *
          *     Requests that do not submit messages have a separate rate limit on each node. That limit is 20 times the plan's
          *     message rate, and one tenth of the limit is available as a burst. All requests except `/v1/limits` count toward
-         *     the concurrency limit, including streams.
+         *     the concurrency limit.
          */
         RateLimited: {
             headers: {
@@ -2971,8 +2919,6 @@ export interface components {
         EndpointLocation: string;
         /** @description The file name of a CSV response. */
         ContentDisposition: string;
-        /** @description The time at which the route was deprecated, as `@` and a Unix time in seconds (RFC 9745). */
-        Deprecation: string;
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
@@ -3080,7 +3026,6 @@ export type ParameterRequestId = components['parameters']['RequestId'];
 export type HeaderLocation = components['headers']['Location'];
 export type HeaderEndpointLocation = components['headers']['EndpointLocation'];
 export type HeaderContentDisposition = components['headers']['ContentDisposition'];
-export type HeaderDeprecation = components['headers']['Deprecation'];
 export type HeaderPreferenceApplied = components['headers']['PreferenceApplied'];
 export type HeaderReplicas = components['headers']['Replicas'];
 export type HeaderIdempotentReplayed = components['headers']['IdempotentReplayed'];
@@ -3718,63 +3663,6 @@ export interface operations {
             413: components["responses"]["Problem"];
             415: components["responses"]["Problem"];
             422: components["responses"]["Problem"];
-            429: components["responses"]["RateLimited"];
-            431: components["responses"]["Problem"];
-            503: components["responses"]["RetryLater"];
-        };
-    };
-    streamStatusUpdates: {
-        parameters: {
-            query?: never;
-            header?: {
-                /**
-                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
-                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
-                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
-                 */
-                "Forebay-Account"?: components["parameters"]["Account"];
-                /**
-                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
-                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
-                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
-                 *     account, as the platform's plan.
-                 *
-                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
-                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
-                 *     new account.
-                 */
-                "Forebay-Plan"?: components["parameters"]["Plan"];
-                "Last-Event-ID"?: string;
-                /**
-                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
-                 *     omit the header, Forebay generates an ID.
-                 */
-                "X-Request-Id"?: components["parameters"]["RequestId"];
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A stream of server-sent events that stays open indefinitely. */
-            200: {
-                headers: {
-                    Deprecation: components["headers"]["Deprecation"];
-                    "Forebay-Pressure": components["headers"]["Pressure"];
-                    RateLimit: components["headers"]["RateLimit"];
-                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
-                    "X-Request-Id": components["headers"]["RequestId"];
-                    [name: string]: unknown;
-                };
-                content: {
-                    "text/event-stream": string;
-                };
-            };
-            400: components["responses"]["Problem"];
-            401: components["responses"]["Unauthenticated"];
-            403: components["responses"]["Problem"];
-            406: components["responses"]["Problem"];
             429: components["responses"]["RateLimited"];
             431: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];

@@ -32,7 +32,7 @@ var clientMethods = map[string]string{
 	"setProviderSettings": "providers.set", "deleteProviderSettings": "providers.delete",
 
 	"resendMessage": "", "resendToEndpoint": "", "getEndpointDelivery": "", "listEventTypes": "",
-	"importSuppressions": "", "streamStatusUpdates": "", "usage": "", "getLimits": "",
+	"importSuppressions": "", "usage": "", "getLimits": "",
 	"rotateKey": "",
 }
 

@@ -126,8 +126,7 @@ func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	}
 }
 
-// callRoute sends a request to a route and returns the response. It omits the body of an event
-// stream, which never ends.
+// callRoute sends a request to a route and returns the response.
 func callRoute(
 	t *testing.T, n *appliancetest.Node, op acceptance.Route, c credential, id string,
 ) (status int, text string) {
@@ -146,9 +145,6 @@ func callRoute(
 	response, err := n.Client.Do(r)
 	must(t, op.Method+" "+path, err)
 	defer response.Body.Close()
-	if strings.HasPrefix(response.Header.Get("Content-Type"), "text/event-stream") {
-		return response.StatusCode, ""
-	}
 	body, err := io.ReadAll(response.Body)
 	must(t, op.Method+" "+path, err)
 	return response.StatusCode, string(body)

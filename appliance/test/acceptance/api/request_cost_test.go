@@ -349,10 +349,8 @@ func (r *attackedRoute) send(t *testing.T, in acceptance.RequestInputs) requestC
 	response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	must(t, "read the response to "+r.name, err)
 	cost := requestCost{status: response.StatusCode, requestBytes: len(request)}
-	if response.Header.Get("Content-Type") != "text/event-stream" {
-		cost.response, err = io.ReadAll(response.Body)
-		must(t, "read the response to "+r.name, err)
-	}
+	cost.response, err = io.ReadAll(response.Body)
+	must(t, "read the response to "+r.name, err)
 	runtime.ReadMemStats(&after)
 	cost.allocatedBytes = int(after.TotalAlloc - before.TotalAlloc)
 	if response.Close {
