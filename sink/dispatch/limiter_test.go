@@ -336,7 +336,7 @@ func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 				}
 				text, err := testutil.CollectAndFormat(registry, expfmt.TypeTextPlain,
 					"forebay_delivery_limiter_active")
-				want := fmt.Sprintf(`{channel="email",limiter=%q,scope=%q} 1`, c.limiter, c.scope)
+				want := fmt.Sprintf(`{limiter=%q,provider="email",scope=%q} 1`, c.limiter, c.scope)
 				if err != nil || !strings.Contains(string(text), want) {
 					t.Errorf("want %s in the metrics (%v):\n%s", want, err, text)
 				}

@@ -21,12 +21,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		attemptsTotal: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "forebay_channel_attempts_total",
 			Help: "Attempts to deliver a message, by outcome.",
-		}, []string{"channel", "outcome"}),
+		}, []string{"provider", "outcome"}),
 		attemptDuration: factory.NewHistogramVec(prometheus.HistogramOpts{
 			Name:    "forebay_channel_duration_seconds",
 			Help:    "Duration of delivery attempts, whether or not they succeeded.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 16),
-		}, []string{"channel"}),
+		}, []string{"provider"}),
 	}
 }
 
@@ -43,14 +43,14 @@ var (
 	limiterRejectionsDesc = prometheus.NewDesc("forebay_delivery_limiter_rejections_total",
 		"Rejected requests charged to a delivery limiter. Responses such as 429 are charged to "+
 			"the rate limit, and other rejected retries to the retry budget.",
-		[]string{"channel", "limiter"}, nil)
+		[]string{"provider", "limiter"}, nil)
 	activeLimitersDesc = prometheus.NewDesc("forebay_delivery_limiter_active",
 		"Recipients, destinations, accounts or providers that a delivery limiter is slowing down.",
-		[]string{"channel", "limiter", "scope"}, nil)
+		[]string{"provider", "limiter", "scope"}, nil)
 	limiterLowestRateDesc = prometheus.NewDesc("forebay_delivery_limiter_lowest_rate",
 		"The lowest rate that a delivery limiter allows in a scope, in requests per second. "+
 			"Absent while the limiter is not active in that scope.",
-		[]string{"channel", "limiter", "scope"}, nil)
+		[]string{"provider", "limiter", "scope"}, nil)
 )
 
 // limiterCollector exports the state of every channel's limiters as metrics. The names of

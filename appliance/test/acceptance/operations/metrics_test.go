@@ -40,7 +40,7 @@ var expectedLabelsByMetric = map[string]string{
 	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "",
 	"store_pool_connections":               "state",
 	"store_oldest_transaction_age_seconds": "",
-	"channel_attempts_total":               "channel,outcome", "channel_duration_seconds": "channel",
+	"channel_attempts_total":               "outcome,provider", "channel_duration_seconds": "provider",
 	"breaker_state": "name", "breaker_transitions_total": "name,to",
 	"reports_total": "outcome,source", "replies_total": "outcome",
 	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind",
