@@ -76,6 +76,7 @@ func TestKeyScopesRestrictRoutes(t *testing.T) {
 			{"GET", "/v1/endpoints/ep_x/secret", "", 403, 403, 404},
 			{"DELETE", "/v1/suppressions/x", "", 503, 403, 403}, // 503 because this fixture has no suppression lists
 			{"GET", "/v1/limits", "", 200, 200, 403},
+			{"POST", "/v1/keys/rotate", "", 201, 201, 403},
 			{"POST", "/v1/keys", "", 201, 201, 403},
 		} {
 			for key, want := range map[string]int{

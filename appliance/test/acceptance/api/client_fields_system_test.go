@@ -33,7 +33,7 @@ var clientMethods = map[string]string{
 
 	"resendMessage": "", "resendToEndpoint": "", "getEndpointDelivery": "", "listEventTypes": "",
 	"importSuppressions": "", "usage": "", "getLimits": "",
-	"rotateKey": "",
+	"rotateKey": "", "rotateKeyAtOldPath": "",
 }
 
 // The clients set the query parameters of these operations themselves.

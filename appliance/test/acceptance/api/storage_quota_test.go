@@ -53,7 +53,7 @@ func requestsThatStoreData(bytesPerDay int) map[string]dataStoringRequest {
 		"endpoints": {"PATCH", "/v1/endpoints/ENDPOINT", json, func(i int) string {
 			return fmt.Sprintf(`{"headers":{"X-A":%q}}`, acceptance.RandomLowercase(4000))
 		}},
-		"keys": {"POST", "/v1/keys", json, func(int) string { return "" }},
+		"keys": {"POST", "/v1/keys/rotate", json, func(int) string { return "" }},
 	}
 }
 

@@ -487,8 +487,8 @@ func TestTestKeyCannotGainLiveAccess(t *testing.T) {
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})
 		must(t, "create a key", err)
 		test := acceptance.APICaller{T: t, Node: n, Header: []string{"Authorization", "Bearer " + key.Secret}}
-		test.Expect(400, "POST /v1/keys", `{"test":false}`)
-		if got := test.Expect(201, "POST /v1/keys", ""); !strings.Contains(got, `"fb_test_`) {
+		test.Expect(400, "POST /v1/keys/rotate", `{"test":false}`)
+		if got := test.Expect(201, "POST /v1/keys/rotate", ""); !strings.Contains(got, `"fb_test_`) {
 			t.Errorf("the rotation returned %s", got)
 		}
 		// Whoever has a key can sign a link without asking the server.
