@@ -145,10 +145,18 @@ func (a *API) listMessages(req *apiRequest) error {
 			}
 			q.Channel = message.ChannelWebhook // on other channels, a recipient is not an endpoint
 		}
-		// By default, hide the messages that Forebay generates itself (status callbacks and event
-		// deliveries). They would crowd out the messages that the account submitted. Generated
-		// messages are listed only if the query filters by the webhook channel or by an endpoint.
-		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
+
+		// Status callbacks and event deliveries would crowd out the messages that the account
+		// submitted, so they are listed only for the webhook channel or an endpoint. A status
+		// also finds deliveries, because an event's own status says nothing about them.
+		if q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To) {
+			if q.Status != 0 && q.Channel == 0 {
+				q.NoCallbacks = true
+			} else {
+				q.Submitted = true // unlike NoCallbacks, the stores' indexes cover this filter
+			}
+		}
+
 		return a.cfg.Messages.List(req.r.Context(), q)
 	})
 	if err != nil {

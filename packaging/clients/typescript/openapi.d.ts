@@ -34,8 +34,8 @@ export interface paths {
          * List messages, newest first
          * @description A message appears in the list once it is stored in the database, usually shortly after it was accepted.
          *     Callbacks are listed only if you filter by `channel=webhook`. Deliveries of events are listed only if you filter
-         *     by `channel=webhook` or by `endpoint`. An API key with the `endpoints` scope can list only the messages to a
-         *     single endpoint.
+         *     by `channel=webhook`, by `endpoint` or by `status`. An API key with the `endpoints` scope can list only the
+         *     messages to a single endpoint.
          *
          *     If a filter matches few messages among millions, a page can contain fewer than `limit` messages, or none, even
          *     though `has_more` is true. Continue with `next_cursor`. A search by `client_ref` finds all matching messages

@@ -50,7 +50,6 @@ var sharedMethods = map[string]string{
 var unvariedQueryFields = map[string]string{
 	"Contains":      "only operators can set it",
 	"Host":          "only operators can set it",
-	"NoCallbacks":   "only operators can set it",
 	"MatchCCAndBCC": "only operators can set it",
 }
 
@@ -448,6 +447,7 @@ func (w *TenantWorkload) listQueries() []namedQuery {
 	}
 	for _, f := range []filter{
 		{"submitted", func(q *message.Query) { q.Submitted = true }},
+		{"no callbacks", func(q *message.Query) { q.Status, q.NoCallbacks = message.Sent, true }},
 		{"live only", func(q *message.Query) { q.Mode = message.LiveOnly }},
 		{"without content", func(q *message.Query) { q.OmitContent = true }},
 		{"event", func(q *message.Query) { q.Event = w.sent.ID }},

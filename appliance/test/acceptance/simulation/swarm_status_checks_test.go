@@ -343,7 +343,7 @@ func (c *checker) checkListsAndLookups() {
 		)
 
 		for query, list := range state.lists {
-			want := filter(all, func(m messageView) bool { return query == "" || slices.Contains(filtersOf(m), query) })
+			want := filter(state.messages, func(m messageView) bool { return slices.Contains(filtersOf(m), query) })
 			c.expect(slices.Equal(idsOf(list), idsOf(want)), nil,
 				"the list %q of %s has %v, not %v", query, state.account.name, idsOf(list), idsOf(want))
 		}

@@ -443,13 +443,15 @@ func (a *actor) readFinalState() accountState {
 		if a.insist("GET /v1/messages/"+m.ID, nil).decode(&view) {
 			state.lookups[m.ID] = view
 		}
+		if m.ClientRef != "" && state.counts[m.ClientRef] == nil {
+			state.counts[m.ClientRef] = a.readTally("GET /v1/messages/counts?client_ref=" + m.ClientRef)
+		}
+	}
+	for _, m := range state.messages {
 		for _, query := range filtersOf(m) {
 			if state.lists[query] == nil {
 				state.lists[query] = a.list(query)
 			}
-		}
-		if m.ClientRef != "" && state.counts[m.ClientRef] == nil {
-			state.counts[m.ClientRef] = a.readTally("GET /v1/messages/counts?client_ref=" + m.ClientRef)
 		}
 	}
 	state.usage = a.readTally("GET /v1/usage")
@@ -479,6 +481,11 @@ func (a *actor) readFinalState() accountState {
 // filtersOf returns the queries whose lists must contain m.
 func filtersOf(m messageView) []string {
 	filters := []string{"status=" + m.Status}
+	if m.Event != "" {
+		return filters
+	}
+
+	filters = append(filters, "")
 	if m.ClientRef != "" {
 		filters = append(filters, "client_ref="+m.ClientRef)
 	}
