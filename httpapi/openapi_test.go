@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"regexp"
@@ -15,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/test/testenv/openapitest"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 
@@ -35,7 +37,7 @@ func openAPIDoc(t testing.TB) *openapi3.T {
 
 // loadOpenAPIDoc parses and validates openapi.yaml once. Tests must not modify the result.
 var loadOpenAPIDoc = sync.OnceValues(func() (*openapi3.T, error) {
-	doc, err := openapi3.NewLoader().LoadFromData(openAPIDocument)
+	doc, err := openapitest.LoadStrict(openAPIDocument)
 	if err != nil {
 		return nil, err
 	}
@@ -57,6 +59,29 @@ func TestOpenAPIMatchesRoutes(t *testing.T) {
 	slices.Sort(registeredRoutes)
 	if diff := cmp.Diff(registeredRoutes, documentedRoutes); diff != "" {
 		t.Errorf("routes (-) and openapi.yaml (+) differ:\n%s", diff)
+	}
+}
+
+// A validator that was made from the published description must accept the fields that later
+// releases add.
+func TestOpenAPIAllowsNewFieldsInResponsesAndCallbacks(t *testing.T) {
+	published, err := openapi3.NewLoader().LoadFromData(openAPIDocument)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, object := range openapitest.ReceivedObjects(published) {
+		if allowed := object.AdditionalProperties.Has; allowed != nil && !*allowed {
+			t.Errorf("the schema with the fields %v forbids others", slices.Sorted(maps.Keys(object.Properties)))
+		}
+	}
+}
+
+// The other tests notice an undescribed field only if their copy of the description forbids it.
+func TestOpenAPIForbidsUnknownFieldsInTests(t *testing.T) {
+	for name, schema := range openAPIDoc(t).Components.Schemas {
+		if len(schema.Value.Properties) > 0 && schema.Value.AdditionalProperties.Has == nil {
+			t.Errorf("%s allows unknown fields without saying so", name)
+		}
 	}
 }
 

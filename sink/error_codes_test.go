@@ -19,8 +19,12 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/getkin/kin-openapi/openapi3"
+	"github.com/google/go-cmp/cmp"
+
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/manualtest"
+	"forebay/sink"
 )
 
 // meaningByErrorCode explains the codes in the manual. The source code decides which codes exist.
@@ -80,6 +84,33 @@ func TestGeneratedErrorCodesAreThoseOfTheSource(t *testing.T) {
 		}
 	}
 	manualtest.CheckTable(t, "../packaging/doc/delivery.md", "error codes", table)
+}
+
+func TestOpenAPIListsErrorCategoriesOfTheSource(t *testing.T) {
+	testenv.SkipIfShort(t)
+	p := loadProgram(t)
+	categories := map[string]bool{}
+	for code := range meaningByErrorCode {
+		categories[sink.Classification{Code: code}.Category()] = true
+	}
+	delete(categories, "")
+	for _, e := range p.sources[p.field("forebay/wal/message", "Failure", "Category")] {
+		if value := p.info.Types[e].Value; value != nil {
+			categories[constant.StringVal(value)] = true
+		}
+	}
+
+	doc, err := openapi3.NewLoader().LoadFromFile("../httpapi/openapi.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	listed := map[string]bool{}
+	for _, value := range doc.Components.Schemas["Failure"].Value.Properties["category"].Value.Enum {
+		listed[value.(string)] = true
+	}
+	if diff := cmp.Diff(categories, listed); diff != "" {
+		t.Errorf("the source (-) and openapi.yaml (+) differ:\n%s", diff)
+	}
 }
 
 // program is the type-checked source of the forebay command.

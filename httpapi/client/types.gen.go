@@ -66,6 +66,19 @@ const (
 	EndpointEventTypeEndpointFailing  EndpointEventType = "endpoint.failing"
 )
 
+// Defines values for FailureCategory.
+const (
+	FailureCategoryAccount    FailureCategory = "account"
+	FailureCategoryChannel    FailureCategory = "channel"
+	FailureCategoryContent    FailureCategory = "content"
+	FailureCategoryLifecycle  FailureCategory = "lifecycle"
+	FailureCategoryProvider   FailureCategory = "provider"
+	FailureCategoryRecipient  FailureCategory = "recipient"
+	FailureCategoryStore      FailureCategory = "store"
+	FailureCategoryThrottle   FailureCategory = "throttle"
+	FailureCategoryValidation FailureCategory = "validation"
+)
+
 // Defines values for HoldScope.
 const (
 	HoldScopeAccount     HoldScope = "account"
@@ -635,7 +648,18 @@ type EventTypeList struct {
 
 // Failure Why the message did not arrive, or why its last attempt failed.
 type Failure struct {
-	Category string `json:"category"`
+	// Category Where the cause lies.
+	//
+	// - `recipient`: the address is invalid or suppressed, or its owner cannot or will not get the message.
+	// - `content`: the message, its template or an attachment is unusable, or was refused.
+	// - `throttle`: the provider or receiver is limiting the rate.
+	// - `account`: the sender's credentials, payment, plan or settings do not allow the message.
+	// - `channel`: the provider, the receiver or Forebay is failing, or the cause is unknown.
+	// - `provider`: the provider accepted the message, but never sent a delivery report.
+	// - `lifecycle`: the message expired.
+	// - `store`: the store could not save the message.
+	// - `validation`: another node accepted a different message with the same idempotency key.
+	Category FailureCategory `json:"category"`
 
 	// ChannelCode The provider's own status or error code.
 	ChannelCode string `json:"channel_code,omitempty,omitzero"`
@@ -645,6 +669,19 @@ type Failure struct {
 	Message   string `json:"message,omitempty,omitzero"`
 	Retryable bool   `json:"retryable"`
 }
+
+// FailureCategory Where the cause lies.
+//
+// - `recipient`: the address is invalid or suppressed, or its owner cannot or will not get the message.
+// - `content`: the message, its template or an attachment is unusable, or was refused.
+// - `throttle`: the provider or receiver is limiting the rate.
+// - `account`: the sender's credentials, payment, plan or settings do not allow the message.
+// - `channel`: the provider, the receiver or Forebay is failing, or the cause is unknown.
+// - `provider`: the provider accepted the message, but never sent a delivery report.
+// - `lifecycle`: the message expired.
+// - `store`: the store could not save the message.
+// - `validation`: another node accepted a different message with the same idempotency key.
+type FailureCategory string
 
 // Fallback A message on the channel `whatsapp`, `sms`, `email` or `http`. It is sent as soon as the first message fails for
 // good, or when the first's `ttl_seconds` pass without a delivery report. Until then it is `scheduled`. It is

@@ -107,7 +107,7 @@ func DropOldAttemptText(attempts []Attempt) {
 // Failure describes why a message was not delivered. All of its fields may be shown to clients.
 type Failure struct {
 	Code string `json:"code"` // stable code defined by Forebay
-	// Category is recipient, content, throttle, channel, account, store, validation or lifecycle.
+	// Category says where the cause lies. httpapi/openapi.yaml lists the values.
 	Category    string `json:"category"`
 	Retryable   bool   `json:"retryable"`
 	ChannelCode string `json:"channel_code,omitempty"` // the provider's own code

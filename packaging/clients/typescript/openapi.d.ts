@@ -2578,7 +2578,21 @@ export interface components {
         Failure: {
             /** @description The manual lists all codes in `delivery.md`, under "Error codes". */
             code: string;
-            category: string;
+            /**
+             * @description Where the cause lies.
+             *
+             *     - `recipient`: the address is invalid or suppressed, or its owner cannot or will not get the message.
+             *     - `content`: the message, its template or an attachment is unusable, or was refused.
+             *     - `throttle`: the provider or receiver is limiting the rate.
+             *     - `account`: the sender's credentials, payment, plan or settings do not allow the message.
+             *     - `channel`: the provider, the receiver or Forebay is failing, or the cause is unknown.
+             *     - `provider`: the provider accepted the message, but never sent a delivery report.
+             *     - `lifecycle`: the message expired.
+             *     - `store`: the store could not save the message.
+             *     - `validation`: another node accepted a different message with the same idempotency key.
+             * @enum {string}
+             */
+            category: "recipient" | "content" | "throttle" | "account" | "channel" | "provider" | "lifecycle" | "store" | "validation";
             retryable: boolean;
             /** @description The provider's own status or error code. */
             channel_code?: string;

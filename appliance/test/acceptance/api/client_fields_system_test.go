@@ -11,6 +11,8 @@ import (
 
 	"github.com/getkin/kin-openapi/openapi3"
 	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/appliance/test/testenv/openapitest"
 )
 
 // clientMethods gives the clients' method for each operation of the API. An operation without one
@@ -40,8 +42,7 @@ var clientMethods = map[string]string{
 var operationsWithFixedQuery = []string{"submitBatch", "listSuppressions"}
 
 func (s *clientScenario) loadOpenAPI() *openapi3.T {
-	doc, err := openapi3.NewLoader().LoadFromData([]byte(s.node.MustGet("/openapi.yaml")))
-	must(s.t, "load the OpenAPI description", err)
+	doc := openapitest.MustLoadStrict(s.t, s.node.MustGet("/openapi.yaml"))
 	return doc
 }
 

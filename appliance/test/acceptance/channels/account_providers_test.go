@@ -12,14 +12,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/getkin/kin-openapi/openapi3"
-
 	"forebay/appliance/config"
 	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/openapitest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/httpapi"
 )
@@ -88,8 +87,7 @@ func TestRevokedTokenHoldsOnlyItsAccountsMessages(t *testing.T) {
 			len(bob.Callbacks("provider.failing")) > 0 {
 			t.Fatalf("got %q, want one callback without secrets, to the one account", notices)
 		}
-		doc, err := openapi3.NewLoader().LoadFromData([]byte(n.MustGet("/openapi.yaml")))
-		must(t, "load the OpenAPI document", err)
+		doc := openapitest.MustLoadStrict(t, n.MustGet("/openapi.yaml"))
 		var event any
 		must(t, "decode the callback", json.Unmarshal([]byte(notices[0]), &event))
 		must(t, "validate the callback", doc.Components.Schemas["ProviderEvent"].Value.VisitJSON(event))

@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/openapitest"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
@@ -74,14 +75,9 @@ func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 			c.Channels.Webhook.SvixHeaders = true
 		}, acceptance.WithSmallPlan(time.Minute,
 			account.Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 10, MessagesPerDay: 20}))
-		status, text := n.Request(http.MethodGet, "/openapi.yaml", "")
-		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
-		if status != http.StatusOK || err != nil {
-			t.Fatalf("read the OpenAPI document: %d, %v", status, err)
-		}
-		p.doc = doc
+		p.doc = openapitest.MustLoadStrict(t, n.MustGet("/openapi.yaml"))
 		n.APIKey = acceptance.EnsureAccountOnSmallPlan(t, n)
-		_, err = n.Admin.PatchAccount(t.Context(), "small", account.FieldChanges{CallbackURL: &receiver.URL})
+		_, err := n.Admin.PatchAccount(t.Context(), "small", account.FieldChanges{CallbackURL: &receiver.URL})
 		must(t, "set the callback URL", err)
 		_, err = n.Admin.ForceBreaker(t.Context(), "email", "open")
 		must(t, "force a breaker, which raises an alert", err)

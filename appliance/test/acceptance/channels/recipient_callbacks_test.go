@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/getkin/kin-openapi/openapi3"
 	"github.com/go-json-experiment/json"
 
 	"forebay/appliance/config"
@@ -18,6 +17,7 @@ import (
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/openapitest"
 	"forebay/httpapi"
 )
 
@@ -25,8 +25,7 @@ import (
 func summarizeRecipientCallbacks(
 	t *testing.T, n *appliancetest.Node, bodies []string,
 ) (summaries []string) {
-	doc, err := openapi3.NewLoader().LoadFromData([]byte(n.MustGet("/openapi.yaml")))
-	must(t, "load the OpenAPI document", err)
+	doc := openapitest.MustLoadStrict(t, n.MustGet("/openapi.yaml"))
 	for _, body := range bodies {
 		if !strings.HasPrefix(body, `{"type":"recipient.`) {
 			continue

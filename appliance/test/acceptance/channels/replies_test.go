@@ -14,8 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/getkin/kin-openapi/openapi3"
-
 	"forebay/appliance/config"
 	"forebay/appliance/internal/cluster"
 	"forebay/appliance/internal/delivery"
@@ -25,6 +23,7 @@ import (
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/fakes"
+	"forebay/appliance/test/testenv/openapitest"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi"
@@ -241,8 +240,7 @@ func TestReplyGoesToAccountOfQuotedMessageOrToReplyAccount(t *testing.T) {
 		}
 		f.checkCount(`forebay_replies_total{outcome="accepted"}`, 4)
 
-		doc, err := openapi3.NewLoader().LoadFromData([]byte(f.MustGet("/openapi.yaml")))
-		must(t, "load the OpenAPI document", err)
+		doc := openapitest.MustLoadStrict(t, f.MustGet("/openapi.yaml"))
 		for _, body := range append(f.replyBodies("acme"), want) {
 			var event any
 			must(t, "decode "+body, json.Unmarshal([]byte(body), &event))

@@ -16,7 +16,7 @@ _AttemptOptional = TypedDict("_AttemptOptional", {
 class Attempt(_AttemptRequired, _AttemptOptional): ...
 
 _FailureRequired = TypedDict("_FailureRequired", {
-    "category": str,
+    "category": Literal["recipient", "content", "throttle", "account", "channel", "provider", "lifecycle", "store", "validation"],
     "code": str,
     "retryable": bool,
 })
