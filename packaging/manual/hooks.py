@@ -67,3 +67,8 @@ def check_links(site):
             has_anchor = not url.fragment or f' id="{unquote(url.fragment)}"' in pages.get(target, "")
             if target not in files or not has_anchor:
                 log.warning(f"{page.stem}.md has a broken link: {link}")
+
+        # Markdown leaves [text][name] as it is if no line defines the name.
+        prose = re.sub(r"<code.*?</code>", "code", article, flags=re.DOTALL)
+        for link in re.findall(r"\[[^][]+\]\[[^][]*\]", prose):
+            log.warning(f"{page.stem}.md has an undefined link: {link}")

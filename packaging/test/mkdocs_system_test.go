@@ -48,7 +48,8 @@ func TestManualDoesNotBuildWithBrokenLink(t *testing.T) {
 	for name, text := range map[string]string{
 		"README.md": "# Manual\n\n## Pages\n\n| Page |\n|---|\n| [Page](page.md) |\n",
 		"page.md": "# Page\n\n[a](#page) [b](README.md#pages) " +
-			"[c](#no-anchor) [d](README.md#no-section) [e](../manual) [f](no-page.md)\n",
+			"[c](#no-anchor) [d](README.md#no-section) [e](../manual) [f](no-page.md) " +
+			"[g][defined] [h][undefined] `list[0][1]`\n\n[defined]: #page\n",
 		"unlisted.md": "# Unlisted\n",
 	} {
 		must(t, "write "+name, os.WriteFile(filepath.Join(pages, name), []byte(text), 0o600))
@@ -59,8 +60,8 @@ func TestManualDoesNotBuildWithBrokenLink(t *testing.T) {
 	}
 	for _, want := range []string{
 		"link: #no-anchor", "link: index.html#no-section", "link: ../manual", "unlisted.md is in no table",
-		"link: no-page.md",
-		"6 warnings", // each one fails the build; MkDocs reports the missing page too
+		"link: no-page.md", "undefined link: [h][undefined]",
+		"7 warnings", // each one fails the build; MkDocs reports the missing page too
 	} {
 		if !strings.Contains(output, want) {
 			t.Errorf("the output lacks %q:\n%s", want, output)
