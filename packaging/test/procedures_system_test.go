@@ -154,7 +154,8 @@ func checkBackupRestore(m *machine) {
 	m.mustRun("systemctl stop 'forebay*' && rm -r /var/lib/forebay /etc/forebay/conf.d/60-gone.yaml && systemctl " +
 		"start forebay")
 	m.follow("deployment", "Setting up PostgreSQL", "createuser --pwprompt forebay",
-		`psql -c "CREATE ROLE forebay LOGIN PASSWORD 'secret'"`, "PASSWORD", "secret", "db.example", "127.0.0.1")
+		`psql -c "CREATE ROLE forebay LOGIN PASSWORD 'secret'"`, "PASSWORD", "secret", "db.example", "127.0.0.1",
+		"?sslmode=verify-full", "")
 	m.follow("deployment", "Database ownership")
 	m.follow("deployment", "Secrets", "TOKEN", "token")
 	m.follow("deployment", "Channels", "PASSWORD", "secret")
