@@ -14,9 +14,8 @@
 //
 // On its first ineligible request, a connection is handed off to net/http permanently, along with
 // the bytes already read. Both paths therefore carry production load. In a shared connection pool,
-// 1% of other requests move about 90% of the submissions to net/http, which is why the manual's
-// proxies have a separate pool for submissions. Clients that send "Connection: close", such as
-// Python's urllib, always use net/http.
+// such as a proxy's, 1% of other requests move about 90% of the submissions to net/http. Clients
+// that send "Connection: close", such as Python's urllib, always use net/http.
 //
 // TLS connections take the same two paths. A temporary goroutine performs the handshake. After
 // that, the event loop calls crypto/tls, which reads and writes through a nonblocking transport.
