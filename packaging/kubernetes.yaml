@@ -74,7 +74,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 3
             terminationGracePeriodSeconds: 1
-          resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 1Gi}}
+          resources: {requests: {cpu: "1", memory: 2Gi}, limits: {memory: 2Gi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}
