@@ -165,7 +165,7 @@ DEB_ARCH    := $(shell $(GO) env GOARCH)
 licenses: build
 	@mkdir -p dist
 	@GOOS= GOARCH= $(GO) -C packaging build -o ../dist/make-release ./release
-	@cat /dev/null $(wildcard packaging/doc/LICENSE) > dist/LICENSES
+	@cat /dev/null $(wildcard LICENSE) > dist/LICENSES
 	@cd packaging && ../dist/make-release licenses ../$(BIN) >> ../dist/LICENSES
 
 package: licenses ## build dist/forebay_VERSION_ARCH.deb
