@@ -349,8 +349,7 @@ func (r *surgeRun) reportBystander(b *testing.B, bystander *streamRun, target st
 
 func (r *surgeRun) reportWhatsApp() {
 	v := r.vendor
-	r.addRow("delivery reports answered", fmt.Sprintf("%d of %d (%d failed)",
-		v.reportsAnswered.Load(), v.reportsDue.Load(), v.reportsFailed.Load()), "all")
+	r.addRow("failed delivery reports", v.describeFailedReports(), "none")
 	r.addRow("most requests to a number in 1 s", fmt.Sprint(v.peakRate()), "")
 }
 

@@ -4,17 +4,21 @@ package benchmark
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math/rand/v2"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -47,12 +51,13 @@ const statusWebhookFormat = `{"object":"whatsapp_business_account","entry":[{` +
 type whatsAppVendor struct {
 	client  *http.Client
 	posting sync.WaitGroup
-	// A report is answered if it gets 200. One that is neither answered nor failed still waits.
-	reportsDue, reportsAnswered, reportsFailed atomic.Int64
 
 	mu           sync.Mutex // guards the fields below
 	nodeURLs     []string   // where reports go; nil while new messages get none
 	requestTimes [whatsAppNumbers][]time.Time
+	// failedReports counts, by error, the reports that did not get 200. A report that still waits for
+	// one of the vendor's connections has not failed.
+	failedReports map[string]int
 }
 
 func whatsAppProviderName(number int) string { return fmt.Sprint("number", number) }
@@ -64,6 +69,7 @@ func startWhatsAppVendor(
 	v := &whatsAppVendor{client: &http.Client{Transport: &http.Transport{
 		MaxConnsPerHost: maxReportConnections, MaxIdleConnsPerHost: maxReportConnections,
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}}
+	v.failedReports = map[string]int{}
 	b.Cleanup(func() {
 		v.reportTo(nil)
 		v.posting.Wait()
@@ -105,7 +111,6 @@ func (v *whatsAppVendor) scheduleReports(ctx context.Context, numberID, id strin
 	if urls == nil {
 		return
 	}
-	v.reportsDue.Add(int64(len(reportedStatuses)))
 	v.posting.Go(func() {
 		dueAt := time.Now()
 		for _, status := range reportedStatuses {
@@ -113,30 +118,51 @@ func (v *whatsAppVendor) scheduleReports(ctx context.Context, numberID, id strin
 			time.Sleep(time.Until(dueAt))
 			report := fmt.Appendf(nil, statusWebhookFormat, numberID, id, status, dueAt.Unix(),
 				strings.TrimPrefix(request.To, "+"), request.CallbackData)
-			if v.postReport(ctx, urls[rand.N(len(urls))], report) {
-				v.reportsAnswered.Add(1)
-			} else {
-				v.reportsFailed.Add(1)
+			if err := v.postReport(ctx, urls[rand.N(len(urls))], report); err != nil {
+				v.recordFailedReport(err)
 			}
 		}
 	})
 }
 
-func (v *whatsAppVendor) postReport(ctx context.Context, nodeURL string, body []byte) (ok bool) {
+func (v *whatsAppVendor) postReport(ctx context.Context, nodeURL string, body []byte) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, nodeURL+"/hooks/whatsapp",
 		bytes.NewReader(body))
 	if err != nil {
-		return false
+		return err
 	}
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("X-Hub-Signature-256", fakes.HubSignature(fakes.WhatsAppAppSecret, body))
 	response, err := v.client.Do(request)
 	if err != nil {
-		return false
+		return err
 	}
 	defer response.Body.Close()
 	io.Copy(io.Discard, response.Body)
-	return response.StatusCode == http.StatusOK
+	if response.StatusCode != http.StatusOK {
+		return errors.New(response.Status)
+	}
+	return nil
+}
+
+func (v *whatsAppVendor) recordFailedReport(err error) {
+	if networkErr, ok := errors.AsType[*net.OpError](err); ok {
+		err = networkErr.Err // without the port, which differs for each connection
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.failedReports[err.Error()]++
+}
+
+// describeFailedReports returns how many reports have failed with each error.
+func (v *whatsAppVendor) describeFailedReports() string {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	var counts []string
+	for _, text := range slices.Sorted(maps.Keys(v.failedReports)) {
+		counts = append(counts, fmt.Sprintf("%d × %s", v.failedReports[text], text))
+	}
+	return cmp.Or(strings.Join(counts, "; "), "none")
 }
 
 func (v *whatsAppVendor) recordRequest(number int) {
