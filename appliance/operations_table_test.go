@@ -98,8 +98,8 @@ func checkSummaries(t *testing.T, operations []admin.Operation) {
 func TestGeneratedOperationsTable(t *testing.T) {
 	t.Parallel()
 	operations := appliance.Operations()
-	const tableHeader = "| operation | request | command | role | in audit log | calls other nodes |\n" +
-		"|---|---|---|---|---|---|\n"
+	const tableHeader = "| operation | request | command | role | in audit log | calls other nodes | stable |\n" +
+		"|---|---|---|---|---|---|---|\n"
 	upperCaseParams := func(text string) string {
 		return routeParameterPattern.ReplaceAllStringFunc(text, func(p string) string {
 			return strings.ToUpper(p[1:])
@@ -111,6 +111,9 @@ func TestGeneratedOperationsTable(t *testing.T) {
 		_, y := b.MethodAndPath()
 		return strings.Compare(x, y)
 	}
+	var stable map[string]*openapi3.Operation
+	sim.Run(t, func(t *testing.T) { stable = newAdminHarness(t, appliancetest.Start(t)).stableOperations(t) })
+
 	textBeforeTable, _, _ := strings.Cut(readText(t, operationsDocPath), tableHeader)
 	want := textBeforeTable + tableHeader
 	nodeOnlyList := "\nThese operations are internal, and only available to other nodes:\n\n"
@@ -125,9 +128,9 @@ func TestGeneratedOperationsTable(t *testing.T) {
 		for _, line := range op.CLICommands() {
 			commands = append(commands, "`"+line+"` ")
 		}
-		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s|\n", upperCaseParams(op.Summary),
+		want += fmt.Sprintf("| %s | `%s` | %s| %s | %s| %s| %s|\n", upperCaseParams(op.Summary),
 			upperCaseParams(op.Route), strings.Join(commands, "or "), role, yesOrBlank[isAuditLogged],
-			yesOrBlank[op.HandleOnNode != nil])
+			yesOrBlank[op.HandleOnNode != nil], yesOrBlank[stable[op.Route] != nil])
 	}
 	want += nodeOnlyList
 	testenv.CheckGenerated(t, operationsDocPath, want)
