@@ -19,36 +19,39 @@ import (
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/manualtest"
 	"forebay/appliance/test/testenv/pgtest"
 )
 
-// expectedLabelsByMetric lists the metrics that operators can rely on. Each key is a metric name
-// without the forebay_ prefix, and each value is the metric's sorted label names.
-var expectedLabelsByMetric = map[string]string{
-	"http_requests_total": "code,route", "http_request_duration_seconds": "route",
-	"messages_accepted_total":    "channel,priority",
-	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
-	"messages_sent_total": "channel", "messages_failed_total": "channel,status,was_sent",
-	"time_to_send_seconds": "channel,priority", "waiting_messages": "channel",
-	"waiting_oldest_age_seconds": "channel", "waiting_shared_age_seconds": "channel,priority",
-	"waiting_count_exact":         "",
-	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority",
-	"wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind",
-	"verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
-	"pressure_level": "", "pressure_signal": "signal", "store_batch_duration_seconds": "",
-	"store_rows_total":             "outcome",
-	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_up": "",
-	"store_pool_connections":               "state",
-	"store_oldest_transaction_age_seconds": "",
-	"channel_attempts_total":               "outcome,provider", "channel_duration_seconds": "provider",
-	"breaker_state": "name", "breaker_transitions_total": "name,to",
-	"reports_total": "outcome,source", "replies_total": "outcome",
-	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome", "raft_commands_total": "kind",
-	"raft_apply_duration_seconds": "",
-	"raft_state_bytes":            "", "raft_state_limit_bytes": "", "format_version": "",
-	"alerts_firing": "name", "alerts_critical": "name",
-	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "",
-	"anomalies_total": "check", "log_lines_dropped_total": "",
+const manualDir = "../../../../packaging/doc/"
+
+// unstableLabelsByMetric lists the metrics that are deliberately not among the manual's stable
+// metrics, although the dashboard, the manual or an operator may use them. Each key is a metric
+// name without the forebay_ prefix, and each value is the metric's sorted label names.
+var unstableLabelsByMetric = map[string]string{
+	"messages_final_total": "channel,status", "breaker_transitions_total": "name,to",
+	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_used_bytes": "kind",
+	"pressure_level": "", "pressure_signal": "signal",
+	"store_batch_duration_seconds": "", "store_oldest_transaction_age_seconds": "",
+	"store_query_duration_seconds": "query", "store_slow_queries_total": "query", "store_pool_connections": "state",
+	"limiter_decisions_total": "outcome", "limiter_lease_requests_total": "outcome",
+	"raft_commands_total": "kind", "raft_apply_duration_seconds": "",
+	"raft_state_bytes": "", "raft_state_limit_bytes": "", "format_version": "",
+	"config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "",
+	"log_lines_dropped_total": "",
+}
+
+// stableMetrics returns the types and labels in the manual's table of stable metrics, in the format
+// of unstableLabelsByMetric. The table is a promise, so it is not generated from the code.
+func stableMetrics(t *testing.T) (typeByMetric, labelsByMetric map[string]string) {
+	typeByMetric = map[string]string{}
+	labelsByMetric = map[string]string{}
+	for _, row := range manualtest.ReadTable(t, manualDir+"monitoring.md", "### Stable metrics") {
+		name := strings.TrimPrefix(row[0], "forebay_")
+		typeByMetric[name] = row[1]
+		labelsByMetric[name] = strings.ReplaceAll(row[2], " ", "")
+	}
+	return typeByMetric, labelsByMetric
 }
 
 var metricSamplePattern = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
@@ -82,8 +85,8 @@ func parseMetricLabels(text string) map[string]string {
 }
 
 // TestMetricsHaveExpectedNamesAndLabels makes a node accept one message and reject another. It then
-// compares /metrics with the names and labels in expectedLabelsByMetric. The test runs with
-// PostgreSQL and with the embedded store.
+// compares /metrics with the manual's stable metrics and with unstableLabelsByMetric. The test runs
+// with PostgreSQL and with the embedded store.
 func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
@@ -96,7 +99,17 @@ func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
 		n.Submit(`{"channel":"archive"}`)
 		appliancetest.Eventually(t, time.Minute, "the queues have been counted",
 			func() bool { return n.Metric("forebay_waiting_count_exact") == 1 })
-		labelsByMetric := parseMetricLabels(n.ScrapeMetrics())
+		scrape := n.ScrapeMetrics()
+
+		typeByMetric, expectedLabelsByMetric := stableMetrics(t)
+		for name, metricType := range typeByMetric {
+			if !strings.Contains(scrape, "# TYPE forebay_"+name+" "+metricType+"\n") {
+				t.Errorf("there is no %s forebay_%s", metricType, name)
+			}
+		}
+
+		maps.Copy(expectedLabelsByMetric, unstableLabelsByMetric)
+		labelsByMetric := parseMetricLabels(scrape)
 		for name, labels := range expectedLabelsByMetric {
 			switch got, ok := labelsByMetric[name]; {
 			case !ok:
@@ -115,55 +128,61 @@ func TestMetricsHaveExpectedNamesAndLabels(t *testing.T) {
 	})
 }
 
-var metricNamePattern = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
+// metricNamePattern captures a metric's name without the prefix and a histogram's suffix.
+var metricNamePattern = regexp.MustCompile(`\bforebay_([a-z0-9_]+?)(?:_bucket|_sum|_count)?\b`)
 
-// The Prometheus rules and the Grafana dashboard must query only metrics that exist.
-func TestAlertRulesAndDashboardQueryOnlyExistingMetrics(t *testing.T) {
-	testenv.SkipIfShort(t)
-	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := appliancetest.Start(t)
-		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
-		knownMetrics := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(expectedLabelsByMetric)),
-			slices.Collect(maps.Keys(parseMetricLabels(n.ScrapeMetrics()))),
-			[]string{"verification_missing_messages"}) {
-			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
-				knownMetrics["forebay_"+name+suffix] = true
+// The Prometheus rules may query only stable metrics. The dashboard and the manual may also use
+// those in unstableLabelsByMetric. TestMetricsHaveExpectedNamesAndLabels checks that both kinds
+// exist.
+func TestRulesDashboardAndManualUseOnlyListedMetrics(t *testing.T) {
+	t.Parallel()
+	_, stable := stableMetrics(t)
+	listed := maps.Clone(stable)
+	maps.Copy(listed, unstableLabelsByMetric)
+
+	check := func(path string, allowed map[string]string, minCount int) {
+		text, err := os.ReadFile(path)
+		must(t, "read "+path, err)
+
+		matches := metricNamePattern.FindAllStringSubmatch(string(text), -1)
+		for _, match := range matches {
+			if _, ok := allowed[match[1]]; !ok {
+				t.Errorf("%s uses %s, which is not among the metrics that it may use", path, match[0])
 			}
 		}
-		for _, file := range []string{"prometheus/forebay.rules.yml", "grafana/forebay.json"} {
-			text, err := os.ReadFile(filepath.Join("../../../../packaging", file))
-			must(t, "read "+file, err)
-			queriedMetrics := metricNamePattern.FindAllString(string(text), -1)
-			for _, name := range queriedMetrics {
-				if !knownMetrics[name] {
-					t.Errorf("%s queries the unknown metric %s", file, name)
-				}
-			}
-			if len(queriedMetrics) < 10 {
-				t.Errorf("found that %s queries only %d metrics, want at least 10", file, len(queriedMetrics))
-			}
+		if len(matches) < minCount {
+			t.Errorf("found only %d metrics in %s, want at least %d", len(matches), path, minCount)
 		}
-		f, err := os.Open("../../../../packaging/grafana/forebay.json")
-		must(t, "open the dashboard", err)
-		defer f.Close()
-		var dashboard struct {
-			Panels []struct {
-				ID      int
-				Title   string
-				Type    string
-				Targets []struct{ Expr string }
-			}
+	}
+
+	check("../../../../packaging/prometheus/forebay.rules.yml", stable, 10)
+	check("../../../../packaging/grafana/forebay.json", listed, 10)
+	for _, page := range []string{"monitoring.md", "troubleshooting.md", "emergency.md", "tuning.md"} {
+		check(manualDir+page, listed, 1)
+	}
+}
+
+func TestDashboardPanelsAreComplete(t *testing.T) {
+	t.Parallel()
+	f, err := os.Open("../../../../packaging/grafana/forebay.json")
+	must(t, "open the dashboard", err)
+	defer f.Close()
+	var dashboard struct {
+		Panels []struct {
+			ID      int
+			Title   string
+			Type    string
+			Targets []struct{ Expr string }
 		}
-		must(t, "read the dashboard", json.NewDecoder(io.LimitReader(f, 1<<20)).Decode(&dashboard))
-		ids := map[int]bool{}
-		for _, p := range dashboard.Panels {
-			if ids[p.ID] || p.Title == "" || p.Type != "row" && len(p.Targets) == 0 {
-				t.Errorf("panel %d %q has a duplicate ID, no title or no query", p.ID, p.Title)
-			}
-			ids[p.ID] = true
+	}
+	must(t, "read the dashboard", json.NewDecoder(io.LimitReader(f, 1<<20)).Decode(&dashboard))
+	ids := map[int]bool{}
+	for _, p := range dashboard.Panels {
+		if ids[p.ID] || p.Title == "" || p.Type != "row" && len(p.Targets) == 0 {
+			t.Errorf("panel %d %q has a duplicate ID, no title or no query", p.ID, p.Title)
 		}
-	})
+		ids[p.ID] = true
+	}
 }
 
 // The unit tests of the Prometheus rules must have a firing case and a non-firing case for each

@@ -60,3 +60,29 @@ func CheckTable(t *testing.T, path, name, table string) {
 	}
 	testenv.CheckGenerated(t, path, textBeforeMarker+marker+"\n"+table+"\n<!-- end -->\n"+after)
 }
+
+// ReadTable returns the rows of the first table after a heading, such as "## Metrics", on the page at
+// path. The cells have no backticks, and the table's header is left out.
+func ReadTable(t *testing.T, path, heading string) (rows [][]string) {
+	t.Helper()
+	page, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	_, section, _ := strings.Cut(string(page), "\n"+heading+"\n")
+	_, table, hasTable := strings.Cut(section, "---|\n")
+	if !hasTable {
+		t.Fatalf("%s has no table after %q", path, heading)
+	}
+	table, _, _ = strings.Cut(table, "\n\n")
+
+	for line := range strings.Lines(strings.ReplaceAll(table, "`", "")) {
+		cells := strings.Split(strings.Trim(line, "|\n"), "|")
+		for i, cell := range cells {
+			cells[i] = strings.TrimSpace(cell)
+		}
+		rows = append(rows, cells)
+	}
+	return rows
+}
