@@ -5,6 +5,7 @@ package httpapi
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -13,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -179,43 +181,128 @@ func failRequestsOnDemand(h http.Handler) http.Handler {
 	})
 }
 
-// With TLS, each new connection would cost HAProxy a handshake.
-func TestHAProxyForPublicSiteLimitsConnectionsOfAnAddress(t *testing.T) {
-	t.Parallel()
-	for name, keepsConns := range map[string]bool{"open connections": true, "new connections": false} {
-		t.Run(name, func(t *testing.T) {
-			// With a longer period, the result does not depend on the machine's speed.
-			config := proxytest.PublicHAProxy(t).Replace(t, "conn_rate(10s)", "conn_rate(1h)")
-			if keepsConns { // the limit on the rate would hide the other one
-				config = config.Replace(t, "sc0_conn_rate gt ", "sc0_conn_rate gt 99")
-			}
-			f := newFixture(t)
-			addr := f.startProxy(t, config)
+// HAProxy's limits for an address.
+const (
+	maxOpenConns = 500
+	maxNewConns  = 2500
+)
 
-			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(attackerAddress)}}
-			served := 0
-			for range 600 {
-				conn, err := dialer.Dial("tcp", addr)
-				if err != nil {
-					break // HAProxy's reset has overtaken the end of the handshake
-				}
-				defer conn.Close()
-
-				if (keepAliveConn{conn, bufio.NewReader(conn)}).send(t, rawHealthzRequest("")) != http.StatusOK {
-					break
-				}
-				served++
-				if !keepsConns {
-					conn.Close()
-				}
-			}
-
-			if served != 500 {
-				t.Errorf("%d connections were served, want 500", served)
-			}
-			f.checkHonestClientIsServed(t, addr)
-		})
+// forEachHAProxy is like proxytest.ForEach, without nginx. The period of the limit on new
+// connections is an hour, so that results do not depend on the machine's speed.
+func forEachHAProxy(t *testing.T, test func(*testing.T, proxytest.Config)) {
+	for _, config := range proxytest.Published(t) {
+		if config.Program == "haproxy" {
+			t.Run(config.Name, func(t *testing.T) {
+				test(t, config.Replace(t, "conn_rate(10s)", "conn_rate(1h)"))
+			})
+		}
 	}
+}
+
+// countServedConns opens n connections from an address, one after the other, and returns how many
+// of them got a response. With keepOpen, they stay open until the test ends.
+func countServedConns(t *testing.T, from, addr string, n int, keepOpen bool) (served int) {
+	t.Helper()
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
+	for range n {
+		conn, err := dialer.Dial("tcp", addr)
+		if errors.Is(err, syscall.ECONNRESET) {
+			continue // HAProxy's reset has overtaken the end of the handshake
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		_ = conn.SetDeadline(time.Now().Add(hangTimeout))
+		if (keepAliveConn{conn, bufio.NewReader(conn)}).send(t, rawHealthzRequest("")) == http.StatusOK {
+			served++
+		}
+
+		if keepOpen {
+			t.Cleanup(func() { conn.Close() })
+		} else {
+			conn.Close()
+		}
+	}
+	return served
+}
+
+func TestHAProxyLimitsOpenConnectionsOfPublicAddress(t *testing.T) {
+	t.Parallel()
+	forEachHAProxy(t, func(t *testing.T, config proxytest.Config) {
+		clients := []struct {
+			address string
+			want    int
+		}{
+			{"203.0.113.1", maxOpenConns},
+			{"203.0.113.2", maxOpenConns},
+			{"::ffff:203.0.113.1", 0}, // the first client, on a listener for both IPv4 and IPv6
+			{"2001:db8:0:1::1", maxOpenConns},
+			{"2001:db8:0:1:ffff::2", 0}, // the same /64 network
+			{"2001:db8:0:2::1", maxOpenConns},
+		}
+		loopback := func(i int) string { return fmt.Sprint("127.0.1.", i+1) }
+		for i, client := range clients {
+			config = config.WithClientAddress(t, loopback(i), client.address)
+		}
+		addr := newFixture(t).startProxy(t, config)
+
+		for i, client := range clients {
+			if got := countServedConns(t, loopback(i), addr, maxOpenConns+10, true); got != client.want {
+				t.Errorf("%s: %d connections were served, want %d", client.address, got, client.want)
+			}
+		}
+	})
+}
+
+// With TLS, each new connection would cost HAProxy a handshake.
+func TestHAProxyLimitsNewConnectionsOfPublicAddress(t *testing.T) {
+	t.Parallel()
+	forEachHAProxy(t, func(t *testing.T, config proxytest.Config) {
+		config = config.WithClientAddress(t, attackerAddress, "2001:db8:0:1::1")
+		config = config.WithClientAddress(t, honestAddress, "2001:db8:0:2::1")
+		f := newFixture(t)
+		addr := f.startProxy(t, config)
+
+		if got := countServedConns(t, attackerAddress, addr, maxNewConns+10, false); got != maxNewConns {
+			t.Errorf("%d connections were served, want %d", got, maxNewConns)
+		}
+		f.checkHonestClientIsServed(t, addr)
+	})
+}
+
+// If rejected connections counted toward the rate, a provider that stays above the limit would lose
+// all of its reports, instead of only the excess.
+func TestHAProxyKeepsServingAddressThatStaysAboveRate(t *testing.T) {
+	t.Parallel()
+	forEachHAProxy(t, func(t *testing.T, config proxytest.Config) {
+		const limit = 5
+		config = config.Replace(t, "conn_rate(1h)", "conn_rate(1s)")
+		config = config.Replace(t, fmt.Sprint(" ", maxNewConns, " }"), fmt.Sprint(" ", limit, " }"))
+		addr := newFixture(t).startProxy(t, config.WithClientAddress(t, honestAddress, "203.0.113.1"))
+		isServed := func() bool { return countServedConns(t, honestAddress, addr, 1, false) == 1 }
+
+		eventually(t, "the address is rejected", func() bool { return !isServed() })
+		eventually(t, "the address is served again", isServed)
+	})
+}
+
+func TestHAProxyDoesNotLimitPrivateAddresses(t *testing.T) {
+	t.Parallel()
+	forEachHAProxy(t, func(t *testing.T, config proxytest.Config) {
+		for _, address := range []string{"127.0.0.2", "10.255.0.1", "172.31.0.1", "192.168.255.1", "::1", "fd00::1"} {
+			t.Run(address, func(t *testing.T) {
+				// With a lower rate, the same connections exceed both limits.
+				config := config.Replace(t, fmt.Sprint(" ", maxNewConns, " }"), fmt.Sprint(" ", maxOpenConns, " }"))
+				addr := newFixture(t).startProxy(t, config.WithClientAddress(t, honestAddress, address))
+
+				const want = maxOpenConns + 10
+				if got := countServedConns(t, honestAddress, addr, want, true); got != want {
+					t.Errorf("%d connections were served, want %d", got, want)
+				}
+			})
+		}
+	})
 }
 
 func TestClientsCannotForgeTheirAddressBehindProxies(t *testing.T) {

@@ -78,7 +78,7 @@ services:
     image: haproxy:3.0 # runs as the user haproxy; doc/deployment.md explains the configuration, and adds TLS
     profiles: [cluster]
     depends_on: [forebay-1, forebay-2, forebay-3]
-    ports: ["8080:8080"]
+    ports: ["0.0.0.0:8080:8080"] # IPv6 clients would get Docker's private address, which is exempt from the limits
     entrypoint: [sh, -c, 'echo "$$CONFIG" > /tmp/haproxy.cfg && exec haproxy -W -db -f /tmp/haproxy.cfg']
     environment:
       CONFIG: |
@@ -95,9 +95,11 @@ services:
           default-server inter 2s fastinter 100ms fall 3 rise 1 on-marked-down shutdown-sessions init-addr none resolvers docker
         frontend forebay
           bind :8080
-          stick-table type ipv6 size 100k store conn_cur
+          stick-table type ipv6 size 100k store conn_cur,conn_rate(10s)
+          tcp-request connection accept if { src 127.0.0.0/8 10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 ::1 fc00::/7 }
+          tcp-request connection reject if { src,ipmask(32,64),table_conn_rate(forebay) ge 2500 }
           tcp-request connection track-sc0 src,ipmask(32,64)
-          tcp-request connection reject if { sc0_conn_cur gt 12000 }
+          tcp-request connection reject if { sc0_conn_cur gt 500 }
           # Replace the header, because the nodes trust all private addresses, which clients may have too.
           http-request set-header X-Forwarded-For %[src]
           use_backend unready if { nbsrv(ready) eq 0 }

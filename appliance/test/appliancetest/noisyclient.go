@@ -19,8 +19,10 @@ const (
 	neighborReadyLine = "ready\n"
 )
 
-// neighborDialer connects from an IP address that neither the victim nor a proxy uses.
-var neighborDialer = net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+// NeighborAddress is the IP address of a noisy neighbor. Neither the victim nor a proxy uses it.
+const NeighborAddress = "127.0.0.2"
+
+var neighborDialer = net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(NeighborAddress)}}
 
 // RunNoisyNeighborIfRequested does nothing unless NoisyNeighborHarness.StartNeighbor has started
 // this process. In that case, it generates the load until standard input is closed, and then exits.

@@ -46,7 +46,7 @@ func TestNoisyNeighborsBehindProxiesDoNotDelayOtherTenants(t *testing.T) {
 					continue
 				}
 				t.Run(n.Name, func(t *testing.T) {
-					h := startScaledProxy(t, h, config)
+					h := startScaledProxy(t, h, config, n)
 					if config.Has(proxytest.RunsOutOfConns) && slices.Contains(neighborsThatHoldConnections, n.Name) {
 						checkVictimIsLockedOut(t, h, n)
 						return
@@ -59,14 +59,20 @@ func TestNoisyNeighborsBehindProxiesDoNotDelayOtherTenants(t *testing.T) {
 
 	t.Run("control: HAProxy without the limit for an address", func(t *testing.T) {
 		config := proxytest.HAProxy(t).Replace(t, "tcp-request connection reject", "#")
-		h := startScaledProxy(t, appliancetest.NewNoisyNeighborHarness(t), config)
-		checkVictimIsLockedOut(t, h, appliancetest.NoisyNeighbors[0])
+		n := appliancetest.NoisyNeighbors[0]
+		h := startScaledProxy(t, appliancetest.NewNoisyNeighborHarness(t), config, n)
+		checkVictimIsLockedOut(t, h, n)
 	})
 }
 
+// startScaledProxy gives a neighbor that attacks with connections a public address. The others stay
+// exempt from HAProxy's limits, which would keep most of their load from the node.
 func startScaledProxy(
-	t *testing.T, h *appliancetest.NoisyNeighborHarness, config proxytest.Config,
+	t *testing.T, h *appliancetest.NoisyNeighborHarness, config proxytest.Config, n appliancetest.NoisyNeighbor,
 ) *appliancetest.NoisyNeighborHarness {
+	if config.Program == "haproxy" && strings.HasPrefix(n.Name, "connections-") {
+		config = config.WithClientAddress(t, appliancetest.NeighborAddress, "203.0.113.1")
+	}
 	proxy := config.ScaleDown(t, proxyScale).Start(t, proxytest.Node{URL: h.URL, OpsURL: h.OpsURL})
 	return h.Behind(proxy.URL)
 }

@@ -70,16 +70,6 @@ func OrderedNginx(tb testing.TB) Config {
 	return c
 }
 
-// PublicHAProxy returns HAProxy with the manual's limits for a public site. Published omits it,
-// because most tests open more connections from one address than it allows.
-func PublicHAProxy(tb testing.TB) Config {
-	c := HAProxy(tb)
-	limits := regexp.MustCompile(`  stick-table .*\n.*\n.*\n`).FindString(c.Text)
-	c = c.Replace(tb, limits, ConfigFromManual(tb, "deployment.md#Limits for a public site", "haproxy"))
-	c.Name = "HAProxy-public"
-	return c
-}
-
 // Cells returns the configuration for two cells of one node each. mapFile replaces cells.map.
 func Cells(tb testing.TB, mapFile string) Config {
 	c := Config{"cells", "haproxy", ConfigFromManual(tb, "scaling.md", "haproxy")}
@@ -142,8 +132,18 @@ func (c Config) WithTLS(tb testing.TB, certFile, keyFile string) Config {
 	return c.Replace(tb, "/etc/haproxy/api.pem", bundleFile)
 }
 
-// ScaleDown returns c with its connection limits, in total and for an address, divided by divisor.
-// A test can then reach them with few connections.
+// WithClientAddress returns c with a rule that makes HAProxy see address, IPv4 or IPv6, as the
+// source of connections from loopback. A test can then reach the published limits, which exempt all
+// loopback addresses.
+func (c Config) WithClientAddress(tb testing.TB, loopback, address string) Config {
+	tb.Helper()
+	const frontend = "frontend forebay\n"
+	rule := fmt.Sprintf("  tcp-request connection set-src str(%s) if { src %s }\n", address, loopback)
+	return c.Replace(tb, frontend, frontend+rule)
+}
+
+// ScaleDown returns c with its limits on open connections, in total and for an address, divided by
+// divisor. A test can then reach them with few connections.
 func (c Config) ScaleDown(tb testing.TB, divisor int) Config {
 	tb.Helper()
 	scale := func(setting, replacement string, divisor int) {
