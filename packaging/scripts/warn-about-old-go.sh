@@ -5,8 +5,9 @@
 set -eu
 
 # The lowest patch release of each Go version for which `make vulncheck` finds nothing, according to
-# the vulnerability database of 2026-11-05. The production checklist names the same releases.
-patched_releases='1.26.10 1.27.3'
+# the vulnerability database of 2026-11-05, and in which a redirect to a long Unicode host name does
+# not cost 0.3 s of CPU time. The production checklist names the same releases.
+patched_releases='1.26.12 1.27.5'
 
 for release in $patched_releases; do
 	minor=${release%.*}
