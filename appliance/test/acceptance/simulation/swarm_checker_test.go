@@ -321,7 +321,7 @@ func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
 	}
 
 	reference := m.planned.submittedAs().fields.ClientRef
-	if m.planned.route == routeEvent && m.ResendOf != "" && m.isToEndpoint() {
+	if m.planned.route == routeEvent && m.isToEndpoint() && m.Event == "" {
 		reference = m.ClientRef // a delivery has none of its own, and so its resend may have none
 	}
 	return x.reference == "" || x.reference == reference
