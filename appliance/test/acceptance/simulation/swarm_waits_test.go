@@ -411,15 +411,23 @@ func (c *checker) breakerPeriodsOf(q queue) periods {
 			return q.route != routeOwn || r.account == q.account
 		})
 		open = append(open, c.periodsAfterFailures(q.service, requests)...)
-
-		// Nothing else is sent while the probe is in flight.
-		for _, r := range requests {
-			if open.anyOverlaps(r.start.Add(-maxIdleTime), r.start) {
-				open = append(open, r.period)
-			}
-		}
-		return open
+		return append(open, possibleProbes(open, requests)...)
 	})
+}
+
+// possibleProbes returns when a probe may have been in flight, during which nothing else is sent. A
+// breaker stays half-open, however long nothing is to be sent, until a request succeeds.
+func possibleProbes(open periods, requests []vendorRequest) (probes periods) {
+	var lastSuccessAt time.Time
+	for _, r := range requests {
+		if open.anyOverlaps(lastSuccessAt, r.start) {
+			probes = append(probes, r.period)
+		}
+		if r.gotResponse(responseAccepted) {
+			lastSuccessAt = r.start
+		}
+	}
+	return probes
 }
 
 // periodsAfterFailures returns when consecutive failures among the requests may have kept a circuit
