@@ -99,6 +99,9 @@ func (c *checker) waitsOf(m *storedMessage) []wait {
 	requests := m.possibleRequests()
 	slices.SortStableFunc(requests, byStart)
 	whole := wait{queue: c.queueOf(m), id: m.ID, stored: m, about: m.planned, dueAt: c.firstDueAt(m)}
+	if m.FallbackOf != "" && len(requests) > 0 && requests[0].start.Before(whole.dueAt) {
+		whole.dueAt = requests[0].start // firstDueAt knows only by when a fallback is due
+	}
 	waits := whole.splitAtRequests(requests)
 
 	last := &waits[len(waits)-1]
