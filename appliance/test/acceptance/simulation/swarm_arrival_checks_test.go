@@ -103,6 +103,12 @@ func (c *checker) checkRefusalsHaveCause() {
 // wasWaiting reports whether a message was certainly pending throughout a period, with no attempt
 // in flight.
 func (c *checker) wasWaiting(m *storedMessage, p period) bool {
+	// Another node can still send a message for a moment after it has become suppressed.
+	mayBeSuppressed := func(address string) bool { return c.mayBeSuppressed(m, address, suppressionSettings...) }
+	if c.isCluster && slices.ContainsFunc(m.planned.recipients, mayBeSuppressed) {
+		return false
+	}
+
 	// An attempt is in flight from its turn under per_second until its outcome is recorded.
 	margin := recordingDelay
 	if c.swarm.plan.providerRate > 0 {
