@@ -168,6 +168,7 @@ func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 		f.resendOne(one, f.eventIDs[7], toEndpoint)
 		f.waitForIdempotencyKeyExpiry()
 		f.postEndpointAction("enable")
+		time.Sleep(time.Second) // until every node has reacted, which ends the endpoint's backoffs
 		f.receiver.FailNext("/in", 1)
 		f.resendOne(two, f.eventIDs[3], toEndpoint) // this resend fails once and then waits an hour for its retry
 		f.waitForIdempotencyKeyExpiry()
