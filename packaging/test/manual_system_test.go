@@ -202,6 +202,7 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "whatsapp", b.page == "sms": // covered by TestWhatsAppAndSMSGuide
 		case b.page == "presets": // covered by TestGeneratedPresetsPage in sink/channel/gateway
+		case b.page == "sql": // covered by TestStableColumnsMatchDatabase in appliance/test/acceptance
 		case b.section == "Provider settings and reply URLs":
 			// Covered by TestLeakedKeyProcedureEndsAccessThroughProviderSettings.
 		case b.section == "Leaked portal link":
