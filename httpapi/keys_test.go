@@ -90,3 +90,15 @@ func TestKeyScopesRestrictRoutes(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyOldRotationRouteIsDeprecated(t *testing.T) {
+	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t)
+		for path, want := range map[string]string{"/v1/keys": "@1799107200", "/v1/keys/rotate": ""} {
+			rec := f.do("POST", path, "", "Authorization", "Bearer "+sendScopeAPIKey)
+			if got := rec.Header().Get("Deprecation"); rec.Code != http.StatusCreated || got != want {
+				t.Errorf("POST %s: got %d with Deprecation %q, want 201 with %q", path, rec.Code, got, want)
+			}
+		}
+	})
+}
