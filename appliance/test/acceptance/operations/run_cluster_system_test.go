@@ -45,7 +45,7 @@ func newRunClusterSession(t *testing.T, credential *syscall.Credential) *runClus
 	return &runClusterSession{t: t, dir: dir, firstPort: findNineFreePorts(), credential: credential}
 }
 
-// findNineFreePorts searches below the ephemeral ports, which the other tests use.
+// findNineFreePorts searches between freeport's range and the ephemeral ports, which other tests use.
 func findNineFreePorts() (first int) {
 	for free := 0; free < 9; free++ {
 		if free == 0 {

@@ -49,3 +49,37 @@ func TestReservedPortsAreNotReassigned(t *testing.T) {
 		}
 	}
 }
+
+// A server that listens on all addresses cannot start if any of them uses its port. Tests of limits
+// per client open thousands of connections from other loopback addresses.
+func TestReservedPortsAreNotAssignedOnOtherAddresses(t *testing.T) {
+	const n = 500
+	isReserved := map[int]bool{}
+	for range n {
+		isReserved[Port(t)] = true
+	}
+
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+	for range 2 * n {
+		client, err := dialer.Dial("tcp", l.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		server, err := l.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		if isReserved[client.LocalAddr().(*net.TCPAddr).Port] {
+			t.Errorf("%s was assigned although its port is reserved", client.LocalAddr())
+		}
+		server.Close()
+		client.Close()
+	}
+}
