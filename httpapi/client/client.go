@@ -29,7 +29,7 @@ import (
 )
 
 // Version is the release of Forebay that this client belongs to. `make generate` sets it.
-const Version = "0.9.0"
+const Version = "0.10.0-dev"
 
 const (
 	defaultMaxAttempts = 6

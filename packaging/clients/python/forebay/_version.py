@@ -1,3 +1,3 @@
 """The release of Forebay that this client belongs to. `make generate` sets it."""
 
-__version__ = "0.9.0"
+__version__ = "0.10.0-dev"
