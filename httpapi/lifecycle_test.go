@@ -53,7 +53,7 @@ func (l *fakeMessageOperations) Cancel(ctx context.Context, account string, id m
 	return r, nil
 }
 
-// CancelBatch leaves all messages to Cancel, as nodes of release 0.5.0 do.
+// CancelBatch leaves all messages to Cancel.
 func (*fakeMessageOperations) CancelBatch(context.Context, string, []message.ID) []message.Record {
 	return nil
 }

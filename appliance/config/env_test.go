@@ -12,20 +12,20 @@ func TestNoVariableIsSilentlyIgnored(t *testing.T) {
 		secret = "http: {admin_token_file: env:%s}"
 	)
 	for _, c := range []struct{ file, name, wantWarning, wantErr string }{
-		// Release 0.4.0 starts with these.
-		{"", "FOREBAY_PROVIDERS_SLACK_PRESET", "FOREBAY_PROVIDERS='{slack: {preset:", ""},
 		{"", "FOREBAY_VERSION", "ignored", ""},
 		{"", "FOREBAY_CHANNELS", "sets one key", ""},
-		{relay, "FOREBAY_PROVIDERS_MAIL_SERVICE_HOST", "service links", ""},
 		{"", "FOREBAY_PROVIDERS_SERVICE_HOST", "", ""},
 		{"", "FOREBAY_SECRET", "", ""},
 
+		{"", "FOREBAY_PROVIDERS_SLACK_PRESET", "", "FOREBAY_PROVIDERS='{slack: {preset:"},
+		{relay, "FOREBAY_PROVIDERS_MAIL_SERVICE_HOST", "", "service links"},
 		{relay, "FOREBAY_PROVIDERS_SLACK_PRESET", "", "FOREBAY_PROVIDERS='{slack: {preset:"},
 		{"", "FOREBAY_RATE_LIMITING_PLANS_GOLD_BURST", "", "FOREBAY_RATE_LIMITING_PLANS='{gold:"},
 		{"", "FOREBAY_HTTP_ADMIN_TOKEN", "", "_FILE=env:FOREBAY_HTTP_ADMIN_TOKEN"},
 
 		{secret, "FOREBAY_HTTP_ADMIN_TOKEN", "", ""},
 		{secret, "FOREBAY_TOKEN", "", ""},
+		{secret, "FOREBAY_PROVIDERS_SLACK_TOKEN", "", ""},
 		{secret, "FOREBAY_PORTAL_NAME", "", "another name"},
 		{secret, "FOREBAY_NODE", "", "another name"},
 		{secret, "FOREBAY_LOG_LEVEL", "", "another name"},

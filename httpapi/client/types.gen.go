@@ -1653,8 +1653,7 @@ type Submission struct {
 	To Recipients `json:"to,omitzero"`
 
 	// Traceparent The W3C trace context of this message, which takes precedence over the `traceparent` header. An invalid
-	// value is ignored. A retry may have a different value; the message keeps the first. Releases before 0.5.0
-	// reject this field.
+	// value is ignored. A retry may have a different value; the message keeps the first.
 	Traceparent string `json:"traceparent,omitzero"`
 
 	// TTLSeconds The message expires this many seconds after it was submitted, or after `send_at` if that is set. The message

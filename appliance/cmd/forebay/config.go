@@ -58,7 +58,6 @@ func configCheckCommand(a *app) *cobra.Command {
 		}
 		unknowns, permissionErr := service.checkServiceCanRead(files.Path, c, sources)
 		err = config.JoinProblems(err, permissionErr)
-		err = config.JoinProblems(err, sources.CheckProviderEnvVars())
 		var problems config.Problems
 		if errors.As(err, &problems) && a.outputFormat == "json" {
 			result := configCheckResult{Files: sources.Files}

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strings"
 
-	"forebay/appliance/config"
 	"forebay/httpapi/problem"
 )
 
@@ -54,22 +53,11 @@ func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	}
 
 	result := r.reloadLocked(v)
-	if differingKeys := r.configKeysDifferingFrom(targetVersion); len(differingKeys) > 0 && result.Detail == "" {
+	differingKeys := summarizeChangedKeys(diffFromVersion(targetVersion, r.RunningConfig()))
+	if len(differingKeys) > 0 && result.Detail == "" {
 		result.Detail = "the files were restored, but these keys still differ: " +
 			strings.Join(differingKeys, ", ") + ". They need a restart, or were set by an environment " +
 			"variable, through the API, or in another node's files"
 	}
 	return result, nil
-}
-
-// configKeysDifferingFrom compares the running configuration with oldVersion, and returns the keys
-// whose values differ.
-func (r *Reloader) configKeysDifferingFrom(oldVersion Version) []string {
-	targetConfig, targetErr := r.parseHistoricalConfig(oldVersion.YAML)
-	currentConfig, currentErr := r.parseHistoricalConfig(r.RunningConfig().YAML())
-	if targetErr != nil || currentErr != nil {
-		// The old version probably comes from a Forebay release with different configuration keys.
-		return nil
-	}
-	return summarizeChangedKeys(config.Diff(targetConfig, currentConfig))
 }

@@ -230,8 +230,8 @@ func TestClusterNodeWithUnusedWALDoesNotAskForFirstMessage(t *testing.T) {
 }
 
 // TestEventPageListsDeliveries checks that an event's page shows its delivery to each
-// endpoint, and that the event can be canceled while a delivery is queued. Like release 0.4.0, the
-// node sends no delivery_summary.
+// endpoint, and that the event can be canceled while a delivery is queued. The node sends no
+// delivery_summary.
 func TestEventPageListsDeliveries(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)

@@ -1102,47 +1102,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/keys": {
-        parameters: {
-            query?: never;
-            header?: {
-                /**
-                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
-                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
-                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
-                 */
-                "Forebay-Account"?: components["parameters"]["Account"];
-                /**
-                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
-                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
-                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
-                 *     account, as the platform's plan.
-                 *
-                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
-                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
-                 *     new account.
-                 */
-                "Forebay-Plan"?: components["parameters"]["Plan"];
-            };
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * The old name of POST /v1/keys/rotate
-         * @deprecated
-         * @description **Release 1.0 removes this route.** It creates no key. Like `POST /v1/keys/rotate`, it replaces the secret of the
-         *     key that authenticates the request.
-         */
-        post: operations["rotateKeyAtOldPath"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/hooks/whatsapp": {
         parameters: {
             query?: never;
@@ -2236,8 +2195,7 @@ export interface components {
             callback_url?: string | null;
             /**
              * @description The W3C trace context of this message, which takes precedence over the `traceparent` header. An invalid
-             *     value is ignored. A retry may have a different value; the message keeps the first. Releases before 0.5.0
-             *     reject this field.
+             *     value is ignored. A retry may have a different value; the message keeps the first.
              */
             traceparent?: string | null;
             /** @description `whatsapp`, `sms`, `email` and `http` only. A message to send if this one does not arrive. Requires `ttl_seconds`. */
@@ -2974,8 +2932,6 @@ export interface components {
         EndpointLocation: string;
         /** @description The file name of a CSV response. */
         ContentDisposition: string;
-        /** @description The time at which the route was deprecated, as `@` and a Unix time in seconds (RFC 9745). */
-        Deprecation: string;
         PreferenceApplied: string;
         /**
          * @description Indicates that the message is stored on only one node, because no other node can currently accept a replica.
@@ -3083,7 +3039,6 @@ export type ParameterRequestId = components['parameters']['RequestId'];
 export type HeaderLocation = components['headers']['Location'];
 export type HeaderEndpointLocation = components['headers']['EndpointLocation'];
 export type HeaderContentDisposition = components['headers']['ContentDisposition'];
-export type HeaderDeprecation = components['headers']['Deprecation'];
 export type HeaderPreferenceApplied = components['headers']['PreferenceApplied'];
 export type HeaderReplicas = components['headers']['Replicas'];
 export type HeaderIdempotentReplayed = components['headers']['IdempotentReplayed'];
@@ -5275,65 +5230,6 @@ export interface operations {
                     RateLimit: components["headers"]["RateLimit"];
                     "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
                     "X-Request-Id": components["headers"]["RequestId"];
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": {
-                        key: string;
-                    };
-                };
-            };
-            400: components["responses"]["Problem"];
-            401: components["responses"]["Unauthenticated"];
-            403: components["responses"]["Problem"];
-            406: components["responses"]["Problem"];
-            409: components["responses"]["Problem"];
-            429: components["responses"]["RateLimited"];
-            431: components["responses"]["Problem"];
-            503: components["responses"]["RetryLater"];
-            507: components["responses"]["Problem"];
-        };
-    };
-    rotateKeyAtOldPath: {
-        parameters: {
-            query?: never;
-            header?: {
-                /**
-                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
-                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
-                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
-                 */
-                "Forebay-Account"?: components["parameters"]["Account"];
-                /**
-                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
-                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
-                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
-                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
-                 *     account, as the platform's plan.
-                 *
-                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
-                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
-                 *     new account.
-                 */
-                "Forebay-Plan"?: components["parameters"]["Plan"];
-                /**
-                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
-                 *     omit the header, Forebay generates an ID.
-                 */
-                "X-Request-Id"?: components["parameters"]["RequestId"];
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The API key with its new secret. The secret cannot be retrieved again. */
-            201: {
-                headers: {
-                    RateLimit: components["headers"]["RateLimit"];
-                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
-                    "X-Request-Id": components["headers"]["RequestId"];
-                    Deprecation: components["headers"]["Deprecation"];
                     [name: string]: unknown;
                 };
                 content: {

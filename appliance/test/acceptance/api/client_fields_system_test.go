@@ -34,8 +34,7 @@ var clientMethods = map[string]string{
 	"setProviderSettings": "providers.set", "deleteProviderSettings": "providers.delete",
 
 	"resendMessage": "", "resendToEndpoint": "", "getEndpointDelivery": "", "listEventTypes": "",
-	"importSuppressions": "", "usage": "", "getLimits": "",
-	"rotateKey": "", "rotateKeyAtOldPath": "",
+	"importSuppressions": "", "usage": "", "getLimits": "", "rotateKey": "",
 }
 
 // The clients set the query parameters of these operations themselves.
