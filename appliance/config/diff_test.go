@@ -9,12 +9,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/raftstate/account"
-	"forebay/wal/message"
 )
 
 // The configuration history stores each version as YAML with its secrets redacted. Parsing that
-// YAML and reading the secrets again must reproduce the original configuration.
-func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
+// YAML must lose nothing else.
+func TestRecordedConfigKeepsAllButSecrets(t *testing.T) {
 	dir := writeFiles(t, map[string]string{"token": "hunter2"})
 	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+
 		filepath.Join(dir, "token")+"}\n"+
@@ -29,36 +28,8 @@ func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
 	if strings.Contains(text, "hunter2") {
 		t.Errorf("the YAML contains a secret:\n%s", text)
 	}
-	parsed, sources, err := Parse(text, "version 1", c)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := parsed.ReadSecrets(sources); err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff(c, parsed, netipPrefixComparer); diff != "" {
+	if diff := cmp.Diff(text, ParseRecorded(text).YAML()); diff != "" {
 		t.Error(diff)
-	}
-}
-
-// When Parse reads a version from the configuration history, it normally uses that version's proxy
-// URL. However, the history redacts URLs that contain a password. If the proxy URL is redacted,
-// Parse uses the proxy URL of the running configuration instead.
-func TestParseReplacesOnlyRedactedProxyURLWithCurrentOne(t *testing.T) {
-	// Each case holds three proxy URLs: the one in the configuration history, the one in the
-	// running configuration, and the expected result.
-	for _, test := range [][3]message.Secret{
-		{"", "http://wrong:1", ""},
-		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
-		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},
-	} {
-		storedConfig, running := defaultConfig().resolveAutoValues(GiB), defaultConfig().resolveAutoValues(GiB)
-		storedConfig.Channels.ProxyURL, running.Channels.ProxyURL = test[0], test[1]
-		if got, _, err := Parse(storedConfig.YAML(), "version 1", running); err != nil ||
-			got.Channels.ProxyURL != test[2] {
-			t.Errorf("stored %q, running %q: got %q, %v",
-				test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
-		}
 	}
 }
 

@@ -47,7 +47,7 @@ func (c Config) AnnotatedYAML(s ValueSources) string {
 	return b.String()
 }
 
-// YAML returns the configuration in the form that Parse reads, with secrets redacted.
+// YAML returns the configuration in the form that ParseRecorded reads, with secrets redacted.
 func (c Config) YAML() string { return c.AnnotatedYAML(ValueSources{}) }
 
 // ToMap returns the configuration as nested maps for JSON encoding, with secrets redacted.

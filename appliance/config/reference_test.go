@@ -84,22 +84,22 @@ Changes are detected through file system notifications. Some file systems, such 
 also polls the files every five seconds. If polling finds a change for which no notification arrived, Forebay logs the
 file's name and increments ` + "`forebay_anomalies_total`" + `.
 
-**Configuration errors do not stop Forebay from accepting messages.** If a file is invalid, the node keeps running the last
-valid configuration, usually even after a restart. If a secret, a certificate or a port is unavailable at startup, the node starts
+**An invalid configuration never takes effect.** A running node rejects it, keeps the last valid configuration and raises
+the alert ` + "`config_drift`" + `. A node that starts with it prints every error and exits, so run
+` + "`forebay config check`" + ` before a restart. systemd keeps trying, at least once a minute, until the files are valid.
+
+If a secret, a certificate or a port is unavailable at startup, the node starts
 without the component that needs it. ` + "`/readyz`" + ` then reports ` + "`degraded`" + `, and the logs, ` +
 	"`forebay status`" + `
 and an alert explain the problem and how to fix it. Once you have fixed the problem, Forebay detects the fix within
 seconds.
 
-A node refuses to start only if running could lose messages or expose them. That is the case if:
+With a valid configuration, a node refuses to start only if running could lose messages or expose them. That is the case if:
 
 - the WAL, the store or the accounts are corrupt, missing, or belong to another node
 - the certificate of the public API (` + "`http.tls_cert_file`" + `) or of the cluster (` + "`cluster.tls_cert_file`" +
 	`) is unusable
 - the port of the public API (` + "`http.listen`" + `) is already in use
-- the configuration files are invalid, and either there is no earlier valid configuration or the files no longer
-  identify the node (` + "`node`" + `, ` + "`environment`" + `, ` + "`data_dir`" + `)
-- the configuration files are invalid, and may [change a security setting](security.md#invalid-configuration-files)
 
 You can also set any key with an environment variable. Its name is FOREBAY_ followed by the key in uppercase, with
 underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" +

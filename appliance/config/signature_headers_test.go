@@ -34,9 +34,8 @@ func TestManualsSignatureHeadersVariableLoadsAndSurvivesTheHistory(t *testing.T)
 	page := readProse(t, "../../packaging/doc/moving.md")
 	variable := regexp.MustCompile(`export (\w+=)"(.*?)"`).FindStringSubmatch(page)
 	c := mustLoadText(t, "", variable[1]+variable[2])
-	parsed, _, err := Parse(c.YAML(), "history", c)
-	got, want := parsed.Channels.Webhook.SignatureHeaders, c.Channels.Webhook.SignatureHeaders
-	if err != nil || len(want) != 2 || !maps.Equal(got, want) {
-		t.Errorf("loaded %q; parsed %q, %v", want, got, err)
+	got, want := ParseRecorded(c.YAML()).Channels.Webhook.SignatureHeaders, c.Channels.Webhook.SignatureHeaders
+	if len(want) != 2 || !maps.Equal(got, want) {
+		t.Errorf("loaded %q; parsed %q", want, got)
 	}
 }

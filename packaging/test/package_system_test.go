@@ -242,14 +242,15 @@ func checkKillRecovery(m *machine) {
 // checkFailedStarts checks that the service waits between restarts while it keeps failing to start.
 // Once the cause is fixed, the service must come up on its own.
 func checkFailedStarts(m *machine) {
-	m.mustRun("mv /etc/forebay/forebay.yaml /root/ && kill -9 " + m.unitProperty("MainPID"))
+	m.mustRun("echo 'bufer: {}' > /etc/forebay/conf.d/60-typo.yaml && kill -9 " + m.unitProperty("MainPID"))
 	eventually(m.t, time.Minute, "the service backs off between starts", func() bool {
 		return strings.Contains(m.mustRun("journalctl --no-pager -u forebay.service"), "starts failed; retrying in 2s")
 	})
 	if limit := m.unitProperty("StartLimitIntervalUSec"); limit != "0" {
 		m.t.Errorf("StartLimitIntervalUSec = %s, want 0, so that systemd never stops restarting the service", limit)
 	}
-	m.mustRun("mv /root/forebay.yaml /etc/forebay/")
+	m.mustRun("journalctl --no-pager -u forebay.service | grep '60-typo.yaml:1: bufer'")
+	m.mustRun("rm /etc/forebay/conf.d/60-typo.yaml")
 	m.waitForReady()
 }
 

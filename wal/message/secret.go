@@ -50,16 +50,6 @@ func (s Secret) IsPlaceholder() bool {
 	return s == redactedPlaceholder || strings.HasSuffix(string(s), redactedPathPlaceholder)
 }
 
-// ReplaceIfRedacted returns s if s is a real secret. If s is a redacted placeholder (see String),
-// it returns the "current" argument, the secret that is already in use. Any placeholder counts,
-// even one that String produced from a different secret.
-func (s Secret) ReplaceIfRedacted(current Secret) Secret {
-	if s.IsPlaceholder() || string(s) == current.String() {
-		return current
-	}
-	return s
-}
-
 // Format implements fmt.Formatter, so that no formatting verb can print the secret.
 func (s Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, s.String()) }
 

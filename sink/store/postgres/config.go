@@ -190,6 +190,6 @@ func stripLibpqParameters(params map[string]string) error {
 		return nil
 	}
 	slices.Sort(unsupportedParams)
-	return fmt.Errorf("database URL has parameters that Forebay does not support: remove %s",
-		strings.Join(unsupportedParams, ", "))
+	return fmt.Errorf("%w: it has parameters that Forebay does not support: remove %s",
+		ErrInvalidURL, strings.Join(unsupportedParams, ", "))
 }

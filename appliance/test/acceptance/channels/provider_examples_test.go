@@ -197,6 +197,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 		for name, token := range providerTokens {
 			setToken(name, token)
 		}
+		setToken("unusable", "{}")
 		setToken("fcm", fakes.FirebaseKeyFile(server.URL, fakes.FirebaseKeyID))
 
 		guide := acceptance.ReadManualPages(t, "sms.md")
@@ -213,7 +214,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 		localURLReplacer := strings.NewReplacer(replacements...)
 		text := "channels: {webhook: {allow_http: true}}\nproviders:\n" +
 			"  closed: {channel: http, url: " + server.URL + "/push, body: '{}'}\n" +
-			"  pasted: {channel: http, url: " + server.URL + "/xxxxx, body: '{}'}\n" +
+			"  unusable: {preset: fcm, service_account_file: " + dir + "/secret_unusable}\n" +
 			localURLReplacer.Replace(smsProviders)
 		var examples []map[string]any
 		codeBlockPattern := regexp.MustCompile("(?s)```(\\w*)\n(.*?)```")
@@ -228,6 +229,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 		logs := new(logBuffer)
 		n := appliancetest.StartFromFile(t, appliancetest.NewConfigFile(t, text), func(o *appliance.Options) {
 			o.DisableFileWatch = true
+			o.DisabledComponents = config.Problems{{Key: "providers.unusable.service_account_file"}}
 			o.ApplyProcessConfig = func(config.Config) error { return nil }
 			o.Logger = slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		})
@@ -286,9 +288,9 @@ func TestProviderExamplesInManual(t *testing.T) {
 			t.Errorf("test a provider: %+v, %v", testResult, err)
 		}
 
-		_, err = n.Admin.TestProvider(t.Context(), "pasted", "x")
+		_, err = n.Admin.TestProvider(t.Context(), "unusable", "x")
 		if err == nil || !strings.Contains(err.Error(), "cannot be used") {
-			t.Errorf("test a provider whose URL is only a placeholder: %v", err)
+			t.Errorf("test a provider whose key file is unusable: %v", err)
 		}
 
 		// Check the outcomes when a provider throttles or rejects a message.

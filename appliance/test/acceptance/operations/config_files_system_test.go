@@ -85,7 +85,7 @@ func TestRollbackCommandWritesConfigFilesThatServerCannotWrite(t *testing.T) {
 
 // TestPlansCanBeChangedByCommandAndByFile checks that CLI commands can change and delete a plan
 // that came from the configuration file. Conversely, editing the file can change a plan that a CLI
-// command created. A restart must not undo these changes, even if the file is invalid at that time.
+// command created. A restart must not undo these changes.
 func TestPlansCanBeChangedByCommandAndByFile(t *testing.T) {
 	t.Parallel()
 	const limitsYAML = "{requests_per_minute: 5, burst: 5, concurrent: 5}"
@@ -129,12 +129,9 @@ func TestPlansCanBeChangedByCommandAndByFile(t *testing.T) {
 	run("config reload")
 	wantPlans("after a restart and a reload", remaining)
 
-	p.Kill()
-	write("rate_limiting: {plans: {gold: " + limitsYAML + "}}\nbuffer: {batch_sise: 1}\n")
-	p.Start()
 	write("rate_limiting: {plans: {gold: " + limitsYAML + ", tin: " + limitsYAML + "}}\n")
 	run("config reload")
-	wantPlans("after a start with an invalid file", remaining)
+	wantPlans("after a plan was added to the file", remaining)
 
 	write("rate_limiting: {plans: {gold: " + limitsYAML + "}}\n")
 	run("config reload")

@@ -77,10 +77,8 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 		run("config check", "forebay.yaml:")
 	}
 	p.Kill()
-	run("serve", "the files may change channels.proxy_url")
-	write(strings.Replace(configWithPasswords, "webhook_url", "webhook_uri", 1))
-	// The configuration file is invalid, so the node starts with an earlier version from its
-	// configuration history.
+	run("serve", "forebay.yaml:")
+	write(strings.ReplaceAll(configWithPasswords, "hush", "hush2"))
 	p.Start()
 	run("config rollback 1", "applied")
 	for _, output := range []string{"", " --output json"} {

@@ -21,21 +21,19 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// brokenDependency is a file, port or setting that works when a node stops and is broken when the
+// brokenDependency is a file or port that works when a node stops and is broken when the
 // node starts again.
 type brokenDependency struct {
 	// configText is a format string. %[1]s stands for the directory that contains the files
 	// "secret", "cert.pem" and "key.pem".
 	configText string
 
-	// Exactly one of the next three fields is set. That field selects how the test breaks the
+	// Exactly one of the next two fields is set. That field selects how the test breaks the
 	// dependency.
-	missingFile   string // name of the file that is removed
-	portInUse     bool   // another program listens on the status page's port
-	invalidConfig string // an invalid configuration that is used instead of configText
+	missingFile string // name of the file that is removed
+	portInUse   bool   // another program listens on the status page's port
 
-	// wantAlertName is the name of the alert that must fire. Its summary must contain wantSummary.
-	wantAlertName, wantSummary string
+	wantSummary string // part of the summary of the alert component_unavailable
 	// optional: the JSON of a message that cannot be sent until the dependency is repaired
 	unsendableMessageJSON string
 }
@@ -53,28 +51,22 @@ func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 			configText: fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, "+
 				"access_token_file: %%[1]s/secret}}\n",
 				whatsApp.URL(), fakes.WhatsAppNumberID),
-			wantAlertName: "component_unavailable", wantSummary: "channels.whatsapp.access_token_file (",
+			wantSummary: "channels.whatsapp.access_token_file (",
 			missingFile: "secret", unsendableMessageJSON: `{"channel":"whatsapp","to":"+4915112345678","body":"text"}`},
 		"SMTP password": {
 			configText: "channels: {email: {enabled: true, host: 127.0.0.1, port: 1, from: a@example.org, " +
 				"username: u, password_file: %[1]s/secret}}\n",
-			wantAlertName: "component_unavailable",
-			wantSummary:   "/secret does not exist; create it with the secret in it", missingFile: "secret"},
-		"admin token": {configText: "http: {admin_token_file: %[1]s/secret}\n", wantAlertName: "component_unavailable",
+			wantSummary: "/secret does not exist; create it with the secret in it", missingFile: "secret"},
+		"admin token": {configText: "http: {admin_token_file: %[1]s/secret}\n",
 			wantSummary: "http.admin_token_file", missingFile: "secret"},
 		"database URL": {configText: "database: {url_file: %[1]s/secret, min_pool_size: 1, max_pool_size: 4}\n",
-			missingFile:   "secret",
-			wantAlertName: "component_unavailable", wantSummary: "database.url_file"},
-		"status page port": {portInUse: true, wantAlertName: "component_unavailable",
+			missingFile: "secret",
+			wantSummary: "database.url_file"},
+		"status page port": {portInUse: true,
 			wantSummary: "address already in use: stop the program"},
 		"status page certificate": {configText: "http: {ops_tls_cert_file: %[1]s/cert.pem, " +
 			"ops_tls_key_file: %[1]s/key.pem}\n",
-			missingFile: "cert.pem", wantAlertName: "component_unavailable", wantSummary: "http.ops_tls_cert_file"},
-		"misspelled setting": {configText: "buffer: {batch_size: 7}\n", invalidConfig: "buffer: {batch_sise: 8}\n",
-			wantAlertName: "config_drift", wantSummary: "did you mean buffer.batch_size?"},
-		"invalid YAML": {configText: "buffer: {batch_size: 7}\n",
-			invalidConfig: "buffer: {batch_size: 8\nlog: {level: info}\n",
-			wantAlertName: "config_drift", wantSummary: "invalid YAML"},
+			missingFile: "cert.pem", wantSummary: "http.ops_tls_cert_file"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -92,12 +84,11 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 	write := func(name, text string) {
 		must(t, "write "+name, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
-	configure := func(text string) { write("forebay.yaml", strings.ReplaceAll("node: 1\n"+text, "%[1]s", dir)) }
 	cert, key := writeSelfSignedCert(t, time.Hour)
 	must(t, "move the certificate", os.Rename(cert, filepath.Join(dir, "cert.pem")))
 	must(t, "move its key", os.Rename(key, filepath.Join(dir, "key.pem")))
 	write("secret", secret)
-	configure(c.configText)
+	write("forebay.yaml", strings.ReplaceAll("node: 1\n"+c.configText, "%[1]s", dir))
 	p := appliancetest.NewProcess(t, t.TempDir(), "FOREBAY_CONFIG="+filepath.Join(dir, "forebay.yaml"))
 	p.StartWithAccount()
 	p.Kill()
@@ -108,9 +99,6 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 		l, err := net.Listen("tcp", strings.TrimPrefix(p.OpsURL, "http://"))
 		must(t, "occupy the port", err)
 		repair = func() { l.Close() }
-	case c.invalidConfig != "":
-		configure(c.invalidConfig)
-		repair = func() { configure(c.configText) }
 	default:
 		must(t, "remove a file", os.Rename(path, path+".away"))
 		repair = func() { must(t, "restore the file", os.Rename(path+".away", path)) }
@@ -142,7 +130,7 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 		n.WaitForStatus(id, "stored")
 	}
 	isExpected := func(a monitor.Alert) bool {
-		return a.Name == c.wantAlertName && strings.Contains(a.Summary, c.wantSummary)
+		return a.Name == "component_unavailable" && strings.Contains(a.Summary, c.wantSummary)
 	}
 	hasExpectedAlert := func() bool {
 		s, err := adminClient.Status(t.Context())
