@@ -30,6 +30,8 @@ type app struct {
 	stdout  io.Writer
 	stderr  io.Writer // `forebay serve` replaces this with a *logQueue
 
+	isDevOnly bool // see isDevOnlyBuild
+
 	// dial connects to the admin API. If it is nil, the default dialer is used.
 	dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// inspectService replaces the function of that name, unless it is nil.

@@ -97,15 +97,18 @@ const (
 	devPlan    = "development"
 )
 
-// prepareDevConfig returns the configuration sources of `forebay serve --dev`. path is the value of
-// --config and may be empty. FOREBAY_CONFIG and the default file are ignored, because they may
-// belong to a production node on the same machine.
+// prepareDevConfig returns the configuration sources of `forebay serve --dev`. The flag --config is
+// optional. FOREBAY_CONFIG and the default file are ignored, because they may belong to a
+// production node on the same machine.
 //
 // The link to the status page needs an admin token. If none is configured, prepareDevConfig creates
 // one in the data directory, and adds its path to the sources so that reloads keep it.
-func prepareDevConfig(path string, environ []string) (config.Files, error) {
-	files := config.Files{Path: path, Environ: environ, DevDataDir: devDataDir}
+func (a *app) prepareDevConfig() (config.Files, error) {
+	files := config.Files{Path: a.configPath, Environ: a.environ, DevDataDir: devDataDir}
 	c, _, err := files.Load()
+	if err == nil && a.isDevOnly {
+		err = claimDevDataDir(c)
+	}
 	if err != nil || c.HTTP.AdminTokenFile != "" || c.HTTP.OpsListen == "" {
 		return files, err
 	}
@@ -122,7 +125,7 @@ func prepareDevConfig(path string, environ []string) (config.Files, error) {
 		}
 	}
 	tokenVar := config.EnvVarName("http.admin_token_file") + "=" + tokenFile
-	files.Environ = append(slices.Clone(environ), tokenVar)
+	files.Environ = append(slices.Clone(a.environ), tokenVar)
 	return files, nil
 }
 

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 		dir, err := os.MkdirTemp("", "forebay-test-")
 		if err == nil {
 			binary := filepath.Join(dir, "forebay")
-			build := exec.Command("go", "build", "-ldflags=-s -w", "-o", binary, ".")
+			build := exec.Command("go", "build", "-ldflags=-s -w -X main.builtForTests=true", "-o", binary, ".")
 			build.Stderr = os.Stderr
 			err = errors.Join(build.Run(), os.Setenv(binaryEnvVar, binary))
 		}

@@ -72,8 +72,8 @@ func BinaryPath(tb testing.TB) string {
 			return
 		}
 		cachedBinaryBuild.path = filepath.Join(dir, "forebay")
-		if out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", cachedBinaryBuild.path,
-			"forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
+		if out, err := exec.Command("go", "build", "-ldflags=-s -w -X main.builtForTests=true",
+			"-o", cachedBinaryBuild.path, "forebay/appliance/cmd/forebay").CombinedOutput(); err != nil {
 			cachedBinaryBuild.err = fmt.Errorf("%w: %s", err, out)
 		}
 	})

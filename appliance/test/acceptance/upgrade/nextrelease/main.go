@@ -66,7 +66,8 @@ func build(output string) error {
 		return err
 	}
 	cmd := exec.Command("go", "build", "-overlay", overlayPath, "-o", output,
-		"-ldflags", "-s -w -X main.version=999.0.0-simulated", "forebay/appliance/cmd/forebay")
+		"-ldflags", "-s -w -X main.version=999.0.0-simulated -X main.builtForTests=true",
+		"forebay/appliance/cmd/forebay")
 	cmd.Stderr = os.Stderr
 	return cmd.Run()
 }
