@@ -198,6 +198,9 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 			{"GET /verify?since=yesterday", "", "", 422, `"parameter":"since"`, ""},
 			{"GET /verify?node=9", "", "", 404, "node 9 is not a member", ""},
 			{"GET /backup", "", "", 200, "", "create a backup"},
+			{"POST /backup/failures", `{}`, "", 422, `"pointer":"#/error"`, "report that a backup has failed"},
+			{"POST /backup/failures", `{"error":"no space","attended":true}`, "", 204, "",
+				"report that a backup has failed"},
 			{"POST /erasures", `{"account":"acme"}`, "", 200, `{"erased":1,"backups":["`, "erase"},
 
 			{"POST /breakers/email/open", "", "", 200, `"forced":"open","forced_by":"root"`,
@@ -328,6 +331,7 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			"PATCH /accounts/acme":         "admin billing",
 			"POST /accounts/acme/cancel":   "operator admin",
 			"GET /tokens":                  "admin",
+			"POST /backup/failures":        "admin",
 			"GET /backup":                  "admin",
 			"DELETE /cluster/members/none": "admin",
 		} {

@@ -22,9 +22,11 @@ func checkDailyBackup(m *machine) {
 	list := func() []string { return strings.Fields(m.mustRun("ls -A " + backupDir)) }
 	// The earlier steps have stopped 'forebay*' and started only the service.
 	m.checkBackupTimerRuns()
+	m.mustRun("forebay status -o json | grep -q overdue_at")
 	// The timer must not add a backup if the test runs at midnight.
 	m.mustRun("systemctl disable --now forebay-backup.timer && " +
 		"systemctl stop forebay-backup.service && rm -rf " + backupDir)
+	m.mustFail("forebay status -o json | grep -q overdue_at")
 
 	id := m.sendMessage("", "saved")
 	m.follow("backup", "Daily backups")
@@ -52,6 +54,7 @@ func checkDailyBackup(m *machine) {
 		`echo "buffer: {min_free_disk_bytes: $((free * 6 / 10))}" > ` + settings +
 		" && systemctl reload forebay")
 	wantFailure("the WAL needs that space")
+	m.waitForJournal("forebay", "The backup of node 1 failed")
 	m.mustRun("rm " + settings + " && systemctl stop forebay.service") // the sockets keep listening
 	wantFailure("the node is not running")
 	m.mustFail("systemctl is-active forebay.service")

@@ -75,6 +75,7 @@ const headlines = {
   config_drift: () => "The running configuration differs from the files.",
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
   cluster_full: () => "The cluster is running out of space for endpoints.",
+  backup_failing: () => "Backups are not being made.",
   certificate_expiring: () => "A certificate is about to expire.",
   clock_skew: (status, alert) =>
     "The clock of " +

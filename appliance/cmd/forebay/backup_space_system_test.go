@@ -23,7 +23,7 @@ func TestBackupNeverFillsItsDisk(t *testing.T) {
 		wantError string
 	}{
 		{image.Path, 18, ""},
-		{image.Path, 22, "20 MiB must stay free: the WAL needs that space"},
+		{image.Path, 22, "MiB must stay free: the WAL needs that space"},
 		{t.TempDir(), 34, ""},
 		{t.TempDir(), 38, "MiB must stay free: delete old backups"},
 		{t.TempDir(), 50, "MiB must stay free: delete old backups"}, // not ENOSPC

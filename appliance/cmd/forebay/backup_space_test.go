@@ -15,7 +15,8 @@ func TestReserveForWAL(t *testing.T) {
 	for name, tc := range map[string]struct{ walMiB, freeMiB, wantMiB int64 }{
 		"room for a full WAL":      {1000, 50_000, 11_000},
 		"WAL above its limit":      {10_500, 50_000, 2000},
-		"no room for a full WAL":   {1000, 5000, 4950},
+		"no room for a full WAL":   {1000, 5000, 2500},
+		"little room to spare":     {1000, 12_000, 6000},
 		"near the node's minimum":  {1000, 2010, 2000},
 		"below the node's minimum": {1000, 500, 2000},
 	} {

@@ -326,6 +326,12 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"replicated state nearly full", func(s *Status) {
 			s.Raft.StateSize.Bytes, s.Raft.StateSize.LimitBytes = 60<<20, 64<<20
 		}, "cluster_full", "warning", "", "rate_limiting.state_bytes"},
+		{"backup has failed", func(s *Status) {
+			s.Backups = BackupStatus{FailedAt: testNow, Failure: "no space", OverdueAt: testNow.Add(-time.Hour)}
+		}, "backup_failing", "warning", "node 1", "12:00 UTC: no space. This node has no backup yet."},
+		{"backup is overdue", func(s *Status) {
+			s.Backups = BackupStatus{LastSavedAt: testNow.Add(-48 * time.Hour), OverdueAt: testNow.Add(-time.Hour)}
+		}, "backup_failing", "warning", "node 1", "overdue. Its last backup is from 22 November 2026"},
 		{"certificate expires in 10 days", func(s *Status) {
 			s.Raft.CertExpiresAt = testNow.Add(10 * 24 * time.Hour)
 		}, "certificate_expiring", "warning", "", "4 December 2026"},

@@ -15,6 +15,7 @@ func TestGoldenFormat(t *testing.T) {
 		g.Value("members of a backup", manifestMember, componentRaft, componentWAL, componentStore)
 		g.Shape(manifestMember, backupManifest{})
 		g.Shape(backupListFile, []backupManifest{})
+		g.Shape(backupListFile+" with the fields that a release may ignore", []backupRecord{})
 	})
 	golden.Check(t, compat.V2, func(g *golden.File) {
 		g.Shape("journaled permissions", account.Permissions{})

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"forebay/httpapi"
@@ -16,6 +17,9 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
+
+// BackupFailureRoute is the admin operation that takes a BackupFailure.
+const BackupFailureRoute = "POST /backup/failures"
 
 // Operations returns the admin operations for backups, verification and adopting a database. release
 // is this binary's version, which backups record.
@@ -32,6 +36,18 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier, release string) []
 			}
 			return nil, err
 		},
+	}, {
+		Route: BackupFailureRoute, Summary: "report that a backup has failed",
+		MinRole: admin.RoleAdmin,
+		Body:    access.Inputs{"error received attended": access.AnyRole},
+		Handle: admin.WithJSONBody(func(_ *admin.Request, f BackupFailure) (any, error) {
+			if strings.TrimSpace(f.Cause) == "" {
+				return nil, problem.New(problem.Invalid, "say why the backup has failed",
+					problem.FieldError{Pointer: "#/error", Detail: "is required"})
+			}
+			dataDir.Backups.recordFailure(f)
+			return nil, nil
+		}),
 	}, {
 		Route: verifyRoute, Summary: "verify that no message is missing",
 		MinRole: admin.RoleViewer,
