@@ -110,6 +110,7 @@ provider or plan only if a file, FOREBAY_PROVIDERS or FOREBAY_RATE_LIMITING_PLAN
 
 Wherever a key or a flag names the file of a secret or a certificate, ` + "`env:NAME`" +
 	` reads the variable NAME instead.
+Write ./ before a relative path that begins with env:.
 If FOREBAY_DATA_DIR is set, the default configuration file need not exist.
 [Containers](containers.md#configuring-a-node-with-only-variables) has an example.
 
