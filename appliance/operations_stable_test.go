@@ -7,7 +7,6 @@ import (
 	"net/url"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -294,7 +293,6 @@ func TestManualCallsOnlyStableOperations(t *testing.T) {
 
 	pages, err := filepath.Glob("../packaging/doc/*.md")
 	must(t, "find the pages", err)
-	pages = slices.DeleteFunc(pages, func(page string) bool { return filepath.Base(page) == "CHANGELOG.md" })
 
 	count := 0
 	for _, page := range pages {

@@ -177,9 +177,6 @@ func TestManualQuotesActualDefaults(t *testing.T) {
 	c.HTTP.ShutdownDelay = c.HTTP.AutoShutdownDelay()
 	settings := leafSettingsByKey(&c)
 	pages, _ := filepath.Glob("../../packaging/doc/*.md")
-	pages = slices.DeleteFunc(pages, func(p string) bool {
-		return strings.Contains(p, "CHANGELOG")
-	})
 	checked := 0
 	for _, page := range append(pages, "../../README.md", "../../httpapi/openapi.yaml") {
 		text := readProse(t, page)
