@@ -67,6 +67,8 @@ func RestoreBackup(
 			if previous, _ := loadOfflineState(node, previousDir); previous != nil {
 				s.Accounts.ApplyRevocationsFrom(previous.Accounts)
 				if previous.ClusterID == s.ClusterID && previous.AppliedIndex > s.AppliedIndex {
+					// Steps that the previous state has taken must not be repeated on its plans.
+					s.upgradeTo(min(previous.Version, compat.Supported().Oldest))
 					s.Accounts.ApplyPermissionsFrom(previous.Accounts)
 				}
 				s.Endpoints.ApplyChangesFrom(previous.Endpoints)

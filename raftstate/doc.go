@@ -82,7 +82,7 @@
 //
 // The state holds the cluster's format version (see package compat). A new cluster starts at the
 // newest version that the bootstrapping node supports; a restored or recovered cluster keeps the
-// version of its state. Only Node.FinalizeUpgrade raises the version, after every member has
+// version of its state. Node.FinalizeUpgrade raises the version, after every member has
 // responded and supports the new one. Until then, newer kinds and fields of commands are rejected
 // (command.setVersion), and a snapshot must contain nothing that is newer than state.Version.
 //
@@ -93,10 +93,13 @@
 // command, nodes may be unable to roll back although the command was never committed. Finalizing
 // again completes the upgrade. Old commands and snapshots stay readable in all later releases.
 //
-// A binary that does not support the version on its own disk fails in Open. Any other incompatible
-// node keeps running, but package peernet rejects its RPCs, so it cannot join, vote or raise the
-// cluster's version. Such a node learns the reason from the rejections, reports it in Status, and
-// does not serve from its local state.
+// If the state is older than the binary supports, the leader proposes that command itself, for the
+// oldest supported version. Every member thus takes the steps in upgradeSteps at the same index.
+//
+// Open fails if the version on the node's disk is too new, or if it is too old and a peer still runs
+// at such a version. Any other incompatible node keeps running, but package peernet rejects its
+// RPCs, so it cannot join, vote or raise the cluster's version. Such a node learns the reason from
+// the rejections, reports it in Status, and does not serve from its local state.
 //
 // # Multi-node clusters
 //

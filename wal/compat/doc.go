@@ -13,6 +13,14 @@
 // again. Only `forebay upgrade finalize` raises the version. A new cluster starts at the newest
 // version that its binary supports, unless the data directory already has a version.
 //
+// # Skipping releases
+//
+// A release opens the data of every earlier version (Range.Readable), but can write only the
+// supported ones. On older data, a node therefore records the oldest supported version once nothing
+// can refuse its start, and the first leader raises the Raft state to that version, by the same
+// steps as a finalization. The old release can neither run beside such a node nor open its data
+// again.
+//
 // # New fields
 //
 // A new field is optional, takes no bytes when empty, and nothing may set it before the upgrade is

@@ -156,8 +156,8 @@ func (c Channel) Transport() Channel {
 	return c
 }
 
-// IsSMS reports whether m goes to a phone number through an HTTP provider. Clients may call that
-// channel sms or, as they had to before release 0.4.0, http. The message keeps the client's choice.
+// IsSMS reports whether m goes to a phone number through an HTTP provider. A request or a stored
+// message may call that channel sms or http. The message keeps the client's choice.
 func (m *Message) IsSMS() bool {
 	return m.Channel == ChannelSMS || (m.Channel == ChannelHTTP && CheckPhoneNumber(m.To) == "")
 }

@@ -79,7 +79,7 @@ type RestoreResult struct {
 // restoring the accounts in the backup. The current accounts are newer, and the other nodes have
 // them too.
 //
-// A whole backup can replace data of a format version that this release does not support, which is
+// A whole backup can replace data of a format version that is too new for this release, which is
 // the way back after a finalized upgrade. Restore then moves all components aside without opening
 // them, and keeps none of them.
 func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (result RestoreResult, err error) {
@@ -166,7 +166,9 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 
 	if opts.AcceptExistingData {
 		result.DataLossDescription = "changes made since this copy, and any data that is no longer readable"
-		result.OldDataMovedTo, err = inv.keepReadableData(ctx, opts.Component)
+		if err = inv.setFormatForRestore(nil, 0); err == nil {
+			result.OldDataMovedTo, err = inv.keepReadableData(ctx, opts.Component)
+		}
 		return result, err
 	}
 	err = inv.replaceComponents(ctx, components, b, opts, &result)

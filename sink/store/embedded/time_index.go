@@ -190,7 +190,7 @@ func (w *writer) visitDue(
 	for _, e := range entries {
 		isPending, ids := false, []message.ID{e.id()}
 		err := w.store.forEachIndexedMessage(ctx, ids, read, func(r *record) error {
-			// Releases up to 0.7.0 could leave the expiry key of a finished message behind.
+			// A finished message may still have an expiry key.
 			if isPending = r.needsDelivery(); !isPending {
 				return nil
 			}

@@ -119,7 +119,16 @@ type cluster struct {
 
 func startCluster(t *testing.T, b *build, size int) *cluster {
 	t.Helper()
-	c := &cluster{t: t, random: rand.New(rand.NewPCG(testenv.Seed(t), 0))}
+	if size == 1 {
+		return startNodes(t, b, size, nil)
+	}
+	return startNodes(t, b, size, pgtest.StartPostgres(t))
+}
+
+// startNodes starts a cluster whose nodes use pg or, if that is nil, their embedded stores.
+func startNodes(t *testing.T, b *build, size int, pg *pgtest.Postgres) *cluster {
+	t.Helper()
+	c := &cluster{t: t, pg: pg, random: rand.New(rand.NewPCG(testenv.Seed(t), 0))}
 	c.configDir = t.TempDir()
 	must(t, "create conf.d", os.Mkdir(filepath.Join(c.configDir, "conf.d"), 0o755))
 	keyFile := filepath.Join(t.TempDir(), "key")
@@ -128,9 +137,6 @@ func startCluster(t *testing.T, b *build, size int) *cluster {
 	for i := range size {
 		addresses = append(addresses, freeport.Address(t))
 		peers = append(peers, fmt.Sprintf("%d: %q", i+1, addresses[i]))
-	}
-	if size > 1 {
-		c.pg = pgtest.StartPostgres(t)
 	}
 	for i, address := range addresses {
 		configFile := filepath.Join(c.configDir, fmt.Sprintf("node%d.yaml", i+1))
@@ -143,10 +149,12 @@ func startCluster(t *testing.T, b *build, size int) *cluster {
 			"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 			"FOREBAY_CIRCUIT_BREAKER_RECOVERY_TIME=200ms",
 			"FOREBAY_DELIVERY_MAX_DELAY=5s")
-		if c.pg != nil {
+		if size > 1 {
 			p.SetEnv("FOREBAY_CLUSTER_LISTEN="+address,
-				"FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}",
-				"FOREBAY_DATABASE_URL="+c.pg.URL(),
+				"FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")
+		}
+		if c.pg != nil {
+			p.SetEnv("FOREBAY_DATABASE_URL="+c.pg.URL(),
 				"FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
 		}
 		n := &node{Process: p, t: t, id: uint16(i + 1), admin: p.Admin(), configFile: configFile}

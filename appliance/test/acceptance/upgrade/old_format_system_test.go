@@ -4,6 +4,8 @@ package upgrade
 
 import (
 	"fmt"
+	"math"
+	"net/http"
 	"os"
 	"path/filepath"
 	"testing"
@@ -13,39 +15,87 @@ import (
 	"forebay/wal/compat"
 )
 
-// TestFormat3IsRefusedUntilFinalized follows the advice of the refusal, and then upgrades.
-func TestFormat3IsRefusedUntilFinalized(t *testing.T) {
+// Release 0.6.0 also supports version 4, but must not be raised to it while it runs.
+func TestFormat3OpensOnceAllNodesAreStopped(t *testing.T) {
 	t.Parallel()
 	older, newer := release(t, "0.6.0"), currentSource(t)
 	older.initialFormat = compat.V3
 	forEachDeployment(t, older, func(w *workload) {
-		t, n := w.t, w.nodes[0]
-		w.step("run at format version 3", w.exercise)
-		n.checkDataRejects(newer)
+		n := w.nodes[0]
 		if w.pg != nil {
-			w.checkClusterRejectsEmptyNode(n, w.nodes[1])
+			n.install(newer)
+			n.mustFail("stop all nodes", "upgrade", "check")
+			n.stop()
+			n.mustFail("stop all nodes", "serve")
+			n.install(older)
+			w.start(n)
+			w.waitForStore()
+		} else {
+			n.install(newer)
+			n.waitForUpgradeCheck()
+			n.install(older)
 		}
-		for _, other := range w.nodes[1:] {
-			other.stop()
-		}
-
-		const advice = "install release 0.6.0 on all nodes and start them, run " + finalizeCommand
-		w.checkStartChangesNothing(n, advice)
-		formatFile := filepath.Join(n.DataDir, compat.FileName)
-		must(t, "corrupt the file FORMAT", os.WriteFile(formatFile, []byte("corrupt"), 0o600))
-		w.checkStartChangesNothing(n, advice)
-		must(t, "remove the file FORMAT", os.Remove(formatFile))
-		w.checkStartChangesNothing(n, advice)
-
-		n.install(older)
-		w.start(w.nodes...)
+		w.step("run at format version 3", w.exercise)
 		w.waitForFormat(compat.V3)
-		w.change("upgrade", "finalize", "--yes")
-		w.waitForFormat(compat.V4)
-		w.waitForStore()
-		w.rollOut(newer)
+
+		w.replaceAll(newer)
+		w.waitForFormat(newer.Formats.Oldest)
+		w.step("continue with "+newer.name, w.exercise)
 		w.stopAndAudit()
 	})
+}
+
+// This test follows "A cluster without PostgreSQL" in upgrading.md.
+func TestClusterWithoutPostgresGivesUpItsData(t *testing.T) {
+	t.Parallel()
+	c, newer := startNodes(t, release(t, "0.3.0"), 3, nil), currentSource(t)
+	receiver := appliancetest.NewWebhookReceiver(t)
+	key := appliancetest.EnsureAccount(t, c.nodes[0].admin, "acme", "test")
+
+	// Each node stores one message, which waits because its receiver fails.
+	receiver.FailNext("/", math.MaxInt)
+	clients, ids, backups := map[*node]*appliancetest.Node{}, map[*node]string{}, map[*node]string{}
+	for _, n := range c.nodes {
+		clients[n] = n.AsNode()
+		clients[n].APIKey = key
+		appliancetest.Eventually(t, timeout, "the node knows the key", func() bool {
+			status, _ := clients[n].Request(http.MethodGet, "/v1/limits", "")
+			return status == http.StatusOK
+		})
+		ids[n] = clients[n].MustSubmit(fields{"channel": "webhook", "payload": n.id, "to": receiver.URL + "/"})
+		appliancetest.WaitUntilDrained(t, n.admin)
+		backups[n] = filepath.Join(t.TempDir(), "backup")
+		n.mustRun("backup", backups[n])
+	}
+	c.kill(c.nodes...)
+
+	for _, n := range c.nodes {
+		n.install(newer)
+		c.checkStartChangesNothing(n, "a cluster needs PostgreSQL")
+		for _, source := range []string{"--offline", "--backup=" + backups[n]} {
+			wantText(t, n.mustRun("account", "export", source), `"acme"`)
+		}
+		n.SetEnv("FOREBAY_CLUSTER_LISTEN=", "FOREBAY_CLUSTER_PEERS={}")
+		c.checkStartChangesNothing(n, "`forebay cluster recover`")
+	}
+
+	// Node 1 continues on its data directory, node 2 on its backup, and node 3 on a new disk.
+	c.nodes[0].mustRun("cluster", "recover", "--yes")
+	must(t, "lose the disk", os.RemoveAll(c.nodes[2].DataDir))
+	for _, n := range c.nodes[1:] {
+		n.mustRun("restore", "--yes", backups[n])
+	}
+	receiver.FailNext("/", 0)
+	for _, n := range c.nodes {
+		n.Spawn()
+		n.WaitUntilReady(timeout)
+		n.mustRun("message", "release", "--yes")
+		clients[n].WaitForStatus(ids[n], "delivered")
+		n.mustRun("verify")
+	}
+	if got := fmt.Sprint(receiver.AcceptedBodies("/")); got != "[1 2 3]" {
+		t.Errorf("got the webhooks %s, want one from each node", got)
+	}
 }
 
 // checkStartChangesNothing checks that n fails its upgrade check and its start with the text want,
@@ -77,7 +127,7 @@ func TestWaitingMessagesBecomeDueAndExpireAcrossFormats(t *testing.T) {
 	}{
 		"upgrade":  {compat.V4, []*build{older, newer}},
 		"rollback": {compat.V4, []*build{newer, older}},
-		"format 2": {compat.V2, []*build{release(t, "0.4.0"), older, newer}},
+		"format 2": {compat.V2, []*build{release(t, "0.3.0"), newer}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -95,7 +145,6 @@ func TestWaitingMessagesBecomeDueAndExpireAcrossFormats(t *testing.T) {
 				appliancetest.WaitUntilDrained(t, n.admin)
 				c.change("account", "suspend", "suspended")
 				for _, b := range test.builds[1:] {
-					c.change("upgrade", "finalize", "--yes")
 					c.replaceAll(b)
 				}
 				if time.Now().Before(dueAt) {
