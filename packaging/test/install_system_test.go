@@ -36,7 +36,8 @@ func TestMakeInstallPutsPatchedProductUnderPrefix(t *testing.T) {
 
 func TestPlainGoBuildRefusesToServe(t *testing.T) {
 	dir := t.TempDir()
-	build := exec.Command("go", "build", "-C", "../..", "-overlay=", "-ldflags=-s", "-o", dir, "./appliance/cmd/forebay")
+	build := exec.Command("go", "build", "-C", "../..", "-overlay=", "-ldflags=-s", "-o", dir,
+		"./appliance/cmd/forebay")
 	commandOutput(t, build)
 	out, err := exec.Command(dir+"/forebay", "serve", "--config", dir+"/none.yaml").CombinedOutput()
 	if err == nil || !strings.Contains(string(out), "`make build`") {

@@ -114,8 +114,8 @@ func (w noticingWriter) Write(p []byte) (int, error) {
 	return w.Writer.Write(p)
 }
 
-// reportFailure tells the node, even after an interrupt such as a scheduler's timeout. If the report
-// fails too, the node finds later that a backup is overdue.
+// reportFailure tells the node, even after an interrupt such as a scheduler's timeout. If the
+// report fails too, the node finds later that a backup is overdue.
 func (b *backupRun) reportFailure(ctx context.Context, cause error) {
 	isAttended := isTerminal(b.stdin) || isTerminal(b.stderr)
 	if isAttended && !b.hasReceived {
@@ -138,5 +138,6 @@ func backupWarning(ctx context.Context, c *admin.Client) string {
 		return ""
 	}
 	return fmt.Sprintf("the backup contains %d secrets in clear text (%s); see "+
-		"security.md in the manual to encrypt them", status.UnencryptedSecrets, config.UnencryptedSecretsText)
+		"security.md in the manual to encrypt them",
+		status.UnencryptedSecrets, config.UnencryptedSecretsText)
 }

@@ -50,7 +50,8 @@ func TestUnattendedBackupFailureRaisesAlertUntilNextBackup(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		node := appliancetest.Start(t, appliancetest.WithEmbeddedStore)
 		configFile := filepath.Join(t.TempDir(), "forebay.yaml")
-		settings := "data_dir: " + node.DataDir() + "\nhttp: {admin_socket: " + node.StartupConfig().HTTP.AdminSocket + "}"
+		settings := "data_dir: " + node.DataDir() +
+			"\nhttp: {admin_socket: " + node.StartupConfig().HTTP.AdminSocket + "}"
 		if err := writeSecretFile(configFile, settings); err != nil {
 			t.Fatal(err)
 		}

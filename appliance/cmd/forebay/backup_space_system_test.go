@@ -22,8 +22,8 @@ func TestBackupNeverFillsItsDisk(t *testing.T) {
 		backupMiB int
 		wantError string
 	}{
-		{image.Path, 18, ""},
-		{image.Path, 22, "MiB must stay free: the WAL needs that space"},
+		{image.Path, 20, ""},
+		{image.Path, 24, "18 MiB must stay free: the WAL needs that space"},
 		{t.TempDir(), 34, ""},
 		{t.TempDir(), 38, "MiB must stay free: delete old backups"},
 		{t.TempDir(), 50, "MiB must stay free: delete old backups"}, // not ENOSPC
@@ -32,7 +32,7 @@ func TestBackupNeverFillsItsDisk(t *testing.T) {
 		f := newFakeAdmin(t, map[string]string{
 			"GET /config": fmt.Sprintf(`{"values":{"data_dir":%q}}`, tc.dataDir),
 			"GET /status": fmt.Sprintf(`{"wal":{"min_free_bytes":%d,"disk_limit_bytes":%d}}`,
-				5*mib, 10*mib),
+				5*mib, 8*mib),
 			"GET /backup": strings.Repeat("x", tc.backupMiB*mib),
 		})
 		file := filepath.Join(image.Path, "backup.zip")
