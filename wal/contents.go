@@ -14,8 +14,8 @@ import (
 
 // contentSummary records the WAL's last checkpoint, the space that its blocks use, and which of its
 // messages are complete. A message is complete when it is no longer waiting for the store. The
-// summary is modified only by the writer goroutine and by the methods scanBlockSizes,
-// Log.SetStoreChangeCounter and Log.TakeCompletedBlockIDs.
+// summary is modified only by the writer goroutine and by the methods scanBlockSizes and
+// Log.SetStoreChangeCounter.
 type contentSummary struct {
 	completions *drainedSeqSet
 	// writtenMessageStateCount is the number of message states that UpdateState has written to the
@@ -29,14 +29,12 @@ type contentSummary struct {
 	blockBytes      atomic.Int64 // total size of all blocks; see totalBlockBytes
 	// The part of blockBytes that is already drained but kept; see Config.RetainCompleted.
 	retainedBytes atomic.Int64
-	// The part of blockBytes that holds replicas of other nodes' blocks.
+	// The part of blockBytes that holds replicas of other nodes' blocks, except retained ones.
 	replicaBytes atomic.Int64
 
 	mu             sync.Mutex     // guards the fields below
 	lastCheckpoint checkpoint     // the checkpoint that the last commit wrote
 	timeIndex      []seqTimestamp // maps times to sequence numbers; see Log.FirstSequenceSince
-	// the blocks that the next call to TakeCompletedBlockIDs returns
-	completedBlockIDs []message.ID
 }
 
 func newContentSummary(l *Log, insp *inspectionResult) *contentSummary {
@@ -49,9 +47,6 @@ func newContentSummary(l *Log, insp *inspectionResult) *contentSummary {
 	c.lastCheckpoint.Time = l.Now()
 	c.writtenMessageStateCount.Store(insp.messageStateCount)
 	c.storeChangeCounter.Store(insp.checkpoint.StorePosition)
-	if l.cfg.RetainCompleted {
-		c.completedBlockIDs = insp.completedBlocks
-	}
 	return c
 }
 
@@ -62,13 +57,9 @@ func newContentSummary(l *Log, insp *inspectionResult) *contentSummary {
 // Open's integrity check cannot supply the sizes. That check reads Badger's raw files, which still
 // contain deleted blocks, so its totals would be too high.
 func (c *contentSummary) scanBlockSizes(
-	ctx context.Context, db *badgerfile.DB, completedBlocks []message.ID,
+	ctx context.Context, db *badgerfile.DB, retainedBlocks map[message.ID]bool,
 	snapshotTaken chan<- struct{},
 ) {
-	retainedBlocks := map[message.ID]bool{}
-	for _, lastID := range completedBlocks {
-		retainedBlocks[lastID] = true
-	}
 	_ = db.Read(nil, func(txn *badger.Txn) error {
 		close(snapshotTaken)
 		it := newBlockIterator(txn)
@@ -77,10 +68,10 @@ func (c *contentSummary) scanBlockSizes(
 			size, key := it.Item().ValueSize(), it.Item().Key()
 			c.blockBytes.Add(size)
 			switch {
-			case isReplicaKey(key):
-				c.replicaBytes.Add(size)
 			case retainedBlocks[message.ID(key[priorityOffsetInKey+1:])]:
 				c.retainedBytes.Add(size)
+			case isReplicaKey(key):
+				c.replicaBytes.Add(size)
 			}
 		}
 		return nil
@@ -97,7 +88,7 @@ func (c *contentSummary) totalBlockBytes() int64 {
 type DiskUsage struct {
 	PendingBytes  int64 `json:"waiting"`  // blocks with messages that are not yet in the store
 	RetainedBytes int64 `json:"retained"` // drained messages, kept in case the store loses them
-	ReplicaBytes  int64 `json:"replicas"` // replicas of other nodes' blocks
+	ReplicaBytes  int64 `json:"replicas"` // other nodes' messages that are not yet in the store
 	// IdempotencyKeyBytes includes expired keys that await compaction.
 	IdempotencyKeyBytes int64 `json:"idempotency_keys"`
 	// ReclaimableBytes is the part of the WAL's size that the four fields above do not cover. It
@@ -119,15 +110,6 @@ func (c *contentSummary) diskUsage(size dirSize) (u DiskUsage) {
 	default:
 	}
 	return u
-}
-
-// markBlockRetained records that the block stays on disk because of Config.RetainCompleted,
-// although all of its messages have been drained to the store. See TakeCompletedBlockIDs.
-func (c *contentSummary) markBlockRetained(blk *block) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.completedBlockIDs = append(c.completedBlockIDs, blk.lastID)
-	c.retainedBytes.Add(int64(blk.storedBytes))
 }
 
 func (c *contentSummary) setCheckpoint(cp checkpoint) {

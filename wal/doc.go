@@ -14,6 +14,7 @@
 // durable sequence number about once a second. The database has these keys:
 //
 //	a BUCKET PRIORITY ID   a block: messages of one priority from one commit (block.go)
+//	r ID                   marks a replica of another node's block as retained (retained.go)
 //	s ID                   a message's state, if UpdateState was called
 //	k ACCOUNT 0 KEY        an idempotency key: message ID, fingerprint and expiry
 //	xhead                  the checkpoint: last sequence number and ID, number of complete
@@ -92,7 +93,8 @@
 //	                clientRefIndex: FindByClientRef
 //	delivery_backlog.go
 //	                counts of undrained messages by channel and by account
-//	replicas.go     replicas of other nodes' blocks, and retained blocks
+//	replicas.go     replicas of other nodes' blocks
+//	retained.go     retainedSet: blocks that stay although the store has their messages
 //	diskspace.go    diskSpaceMonitor: rejects appends when the disk limit is reached
 //	key_tables.go   keyTables: the disk space of idempotency keys
 //	stall.go        stallDetector: rejects appends when the disk hangs

@@ -33,6 +33,7 @@ const messageIDSize = len(message.ID{})
 const (
 	keyPrefixBlock        = 'a' // must sort before all other prefixes; see block.go
 	keyPrefixIdempotency  = 'k'
+	keyPrefixRetained     = 'r'
 	keyPrefixMessageState = 's'
 	keyPrefixMeta         = 'x'
 )

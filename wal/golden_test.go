@@ -30,6 +30,8 @@ func TestGoldenFormat(t *testing.T) {
 			g.Bytes("replicated write",
 				appendReplicatedWrite(nil, key, encodeValue(key, []byte("v"))))
 			g.Bytes("replicated deletion", AppendBlockDeletion(nil, id))
+			g.Bytes("replicated retention", AppendBlockRetention(nil, id))
+			g.Bytes("mark of a retained replica", retentionMarkKey(id))
 			g.Bytes("key of a replica", new(Log).localBlockKey(id))
 			g.Shape(highWaterMarkFileName, highWaterMark{})
 		})

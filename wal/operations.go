@@ -24,6 +24,7 @@ const (
 	//   - Deleting a block of messages that are already in the store. Such blocks stay on disk if
 	//     Config.RetainCompleted is set.
 	opPutOrDeleteKey
+	opRetainReplica // records that the store has the messages of a replica; id names the block
 )
 
 // op is a single change to the WAL. It is never split across transactions.

@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"iter"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -117,6 +118,9 @@ func (l *Log) replicaChangeToOp(clockOffset time.Duration, key, value []byte) (o
 		o.badgerKey = l.localBlockKey(message.ID(key[priorityOffsetInKey+1:]))
 	}
 	if len(value) == 0 {
+		if isBlockKey && isRetentionChange(key) {
+			return l.retainOrDeleteReplicaOp(message.ID(key[priorityOffsetInKey+1:])), nil
+		}
 		return o, nil
 	}
 
@@ -147,17 +151,19 @@ func (w *writer) putOrDeleteKey(b *batch, o *op) {
 	oldValue, err := getValue(b.txn, o.badgerKey)
 	b.recordError(err)
 	if o.badgerKey[0] == keyPrefixBlock {
+		lastID := message.ID(o.badgerKey[priorityOffsetInKey+1:])
 		sizeDelta := int64(len(o.payload) - len(oldValue))
 		w.contentSummary.blockBytes.Add(sizeDelta)
-		if isReplicaKey(o.badgerKey) {
-			w.contentSummary.replicaBytes.Add(sizeDelta)
-		} else {
-			// The block is one of this node's own, not a replica, so the op can only be a deletion
-			// by DeleteBlocks. DeleteBlocks deletes only retained blocks: blocks that stayed in the
-			// WAL after their messages were written to the store.
+		if w.log.IsRetained(lastID) {
 			w.contentSummary.retainedBytes.Add(sizeDelta)
+		} else {
+			w.contentSummary.replicaBytes.Add(sizeDelta)
+		}
+		if len(o.payload) == 0 {
+			w.endRetention(b, lastID)
 		}
 	}
+
 	switch {
 	// The key already has this value, so there is nothing to write. This case occurs when a node
 	// receives a replica that it already has.
@@ -180,8 +186,8 @@ func (w *writer) putOrDeleteKey(b *batch, o *op) {
 	}
 }
 
-// ListBlockIDsByNode returns all blocks in the WAL, including replicas, grouped by the node that
-// accepted their messages. Each block is identified by the ID of its last message.
+// ListBlockIDsByNode returns all blocks in the WAL, including replicas and retained blocks, grouped
+// by the node that accepted their messages. Each block is identified by the ID of its last message.
 func (l *Log) ListBlockIDsByNode() (byNode map[uint16][]message.ID, err error) {
 	byNode = map[uint16][]message.ID{}
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
@@ -225,26 +231,35 @@ func (l *Log) ReadBlock(
 	return entries, replicaChanges, err
 }
 
-// TakeCompletedBlockIDs returns the blocks that have become fully drained to the store since the
-// previous call. The blocks stay on disk until they are passed to DeleteBlocks. The method requires
-// Config.RetainCompleted; without that setting, the result is always empty.
-func (l *Log) TakeCompletedBlockIDs() (blockIDs []message.ID) {
-	c := l.contentSummary
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	blockIDs, c.completedBlockIDs = c.completedBlockIDs, nil
-	return blockIDs
+// Block is the result of reading one block.
+type Block struct {
+	LastID  message.ID
+	Entries []message.Entry // empty if the block does not exist
+	Err     error
 }
 
-// DeleteBlocks deletes the given blocks. Each must be a block that TakeCompletedBlockIDs returned,
-// or a replica of another node's block. A block is identified by the ID of its last message.
-func (l *Log) DeleteBlocks(ctx context.Context, blocks []message.ID) error {
-	if len(blocks) == 0 {
-		return nil
+// maxBlocksInMemory limits a batch of ReadBlocks whose blocks are small.
+const maxBlocksInMemory = 1000
+
+// ReadBlocks is like ReadBlock for many blocks. It reads them in order, one batch at a time. A batch
+// ends with the block at which its payloads reach maxBytes.
+func (l *Log) ReadBlocks(lastIDs []message.ID, maxBytes int) iter.Seq[[]Block] {
+	return func(yield func([]Block) bool) {
+		var batch []Block
+		size := 0
+		for i, lastID := range lastIDs {
+			entries, _, err := l.ReadBlock(lastID)
+			batch = append(batch, Block{lastID, entries, err})
+			for _, e := range entries {
+				size += len(e.Payload)
+			}
+
+			if size >= maxBytes || len(batch) == maxBlocksInMemory || i == len(lastIDs)-1 {
+				if !yield(batch) {
+					return
+				}
+				batch, size = nil, 0
+			}
+		}
 	}
-	ops := make([]op, len(blocks))
-	for i, lastID := range blocks {
-		ops[i] = op{kind: opPutOrDeleteKey, badgerKey: l.localBlockKey(lastID)}
-	}
-	return l.queue.commitOps(ctx, ops...)
 }

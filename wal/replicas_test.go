@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"sync"
@@ -24,9 +25,10 @@ type replicatedWALPair struct {
 	pendingChangeBytes []byte
 }
 
-func newReplicatedPair(t testing.TB) *replicatedWALPair {
+func newReplicatedPair(t testing.TB, retainCompleted bool) *replicatedWALPair {
 	c := &replicatedWALPair{t: t}
 	cfg := testConfig(t)
+	cfg.RetainCompleted = retainCompleted
 	cfg.Replicate = func(changes []byte, _ message.SeqPosition) (pause time.Duration) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -35,7 +37,7 @@ func newReplicatedPair(t testing.TB) *replicatedWALPair {
 	}
 	c.owner = mustOpen(t, cfg)
 	cfg = testConfig(t)
-	cfg.Node = 8
+	cfg.Node, cfg.RetainCompleted = 8, retainCompleted
 	c.follower = mustOpen(t, cfg)
 	return c
 }
@@ -76,7 +78,7 @@ func (c *replicatedWALPair) replicas() (all []message.Entry) {
 func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newReplicatedPair(t)
+		c := newReplicatedPair(t, false)
 		for i := range 40 {
 			mustAppend(t, c.owner, testMessage(i))
 		}
@@ -125,6 +127,59 @@ func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 				len(remainingReplicas), c.follower.contentSummary.writtenMessageStateCount.Load())
 		}
 		checkDiskUsage(t, c.follower, "waiting")
+	})
+}
+
+// A follower retains a replica once the owner or the follower itself has stored it. Such a replica
+// is invisible to lookups, and stays retained across a restart.
+func TestStoredReplicasAreRetainedUntilDeleted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newReplicatedPair(t, true)
+		var ids []message.ID // each message has a block of its own
+		for range 3 {
+			ids = append(ids, mustAppend(t, c.owner, testMessage(0)).ID)
+		}
+		err := c.owner.Complete(t.Context(), dequeueAll(t, c.owner)[:1])
+		c.replicate()
+		if err := errors.Join(err, c.follower.CompleteReplicas(t.Context(), ids[1:2])); err != nil {
+			t.Fatal(err)
+		}
+
+		checkRetained := func(want []message.ID, wantUsage string) {
+			t.Helper()
+			if got := c.follower.TakeCompletedBlockIDs(); !slices.Equal(got, want) {
+				t.Errorf("got the retained blocks %v, want %v", got, want)
+			}
+			found, err := c.follower.FindReplicasByPayload(t.Context(), func([]byte) bool { return true })
+			if err != nil || !slices.Equal(found, ids[2:]) {
+				t.Errorf("found the replicas %v (%v), want only %v", found, err, ids[2:])
+			}
+			if _, err := c.follower.LookupMessage(ids[0]); !errors.Is(err, message.ErrNotFound) {
+				t.Errorf("look up a stored replica: got %v, want ErrNotFound", err)
+			}
+			if got := len(c.replicas()); got != len(want)+1 {
+				t.Errorf("got %d replicas on disk, want %d", got, len(want)+1)
+			}
+			checkDiskUsage(t, c.follower, wantUsage)
+		}
+		restart := func() {
+			mustClose(t, c.follower)
+			c.follower = mustOpen(t, c.follower.cfg)
+		}
+		checkRetained(ids[:2], "retained replicas")
+		restart()
+		checkRetained(ids[:2], "retained replicas")
+
+		// One is deleted by the follower, and one by its owner. A later retention changes nothing.
+		c.pendingChangeBytes = AppendBlockRetention(AppendBlockDeletion(nil, ids[1]), ids[1])
+		c.replicate()
+		if err := c.follower.DeleteBlocks(t.Context(), ids[:1]); err != nil {
+			t.Fatal(err)
+		}
+		checkRetained(nil, "replicas")
+		restart()
+		checkRetained(nil, "replicas")
 	})
 }
 

@@ -208,6 +208,8 @@ func (w *writer) tryAddOp(b *batch, o *op) bool {
 		b.setWithTTL(time.Second, memtablePaddingKey(o.seq), o.payload)
 	case opPutOrDeleteKey:
 		w.putOrDeleteKey(b, o)
+	case opRetainReplica:
+		w.retainReplica(b, o.id)
 	}
 	return true
 }
@@ -294,15 +296,18 @@ func (w *writer) applyMarkDrained(b *batch, o *op) {
 }
 
 // deleteOrRetainBlock deletes a block whose messages have all been drained to the store. If
-// Config.RetainCompleted is set, the block stays on disk instead. In both cases, the WAL follower
-// is told to delete its replica of the block.
+// Config.RetainCompleted is set, the block stays on disk instead. The WAL follower is told to do the
+// same with its replica.
 func (w *writer) deleteOrRetainBlock(b *batch, blk *block) {
 	w.log.clientRefs.remove(blk)
-	b.encodedWritesForFollowers = AppendBlockDeletion(b.encodedWritesForFollowers, blk.lastID)
 	if w.log.cfg.RetainCompleted {
-		w.contentSummary.markBlockRetained(blk)
+		b.encodedWritesForFollowers = AppendBlockRetention(b.encodedWritesForFollowers, blk.lastID)
+		w.log.retained.add(blk.lastID)
+		w.contentSummary.retainedBytes.Add(int64(blk.storedBytes))
 		return
 	}
+
+	b.encodedWritesForFollowers = AppendBlockDeletion(b.encodedWritesForFollowers, blk.lastID)
 	b.delete(blockKey(blk.lastID))
 	w.contentSummary.blockBytes.Add(-int64(blk.storedBytes))
 }
