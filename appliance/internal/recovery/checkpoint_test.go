@@ -69,7 +69,7 @@ func (f *checkpointFixture) open() {
 	f.dataDir, err = Open(f.cfg, slog.New(slog.DiscardHandler))
 	requireNoError(f.t, err)
 	f.dataDir.wal = f.wal
-	f.verifier = f.dataDir.NewVerifier(f, nil, nil, fixedFencer{}, prometheus.NewRegistry())
+	f.verifier = f.dataDir.NewVerifier(f, nil, nil, prometheus.NewRegistry())
 }
 
 func (f *checkpointFixture) save() { requireNoError(f.t, f.dataDir.saveWatermarks(nil)) }

@@ -21,7 +21,7 @@ type Fencer interface {
 // failover to an asynchronous standby. The WAL restores the messages. It has none of the opt-outs,
 // cancellations and delivery reports that were lost with them, so operators must be told.
 type lostCommits struct {
-	fencer Fencer // nil with the embedded store, which has no failover
+	fencer Fencer
 
 	mu        sync.Mutex
 	oldest    time.Time // when the oldest of the lost messages was accepted
@@ -30,9 +30,6 @@ type lostCommits struct {
 
 // add records messages that the database has lost.
 func (l *lostCommits) add(entries []message.Entry) {
-	if l.fencer == nil {
-		return
-	}
 	// An operator who adopts a stale copy is told what that undoes. A node may find the loss only
 	// after delivery has resumed, so what counts is when the pause began, not whether it lasts.
 	restoredAt := l.fencer.State().PausedAt

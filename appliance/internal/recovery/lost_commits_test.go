@@ -57,11 +57,3 @@ func TestAdoptionExplainsOnlyTheLossOfEarlierMessages(t *testing.T) {
 		checkLostCommitsSince(t, l, adoptedAt.Add(time.Second))
 	}
 }
-
-func TestEmbeddedStoreHasNoLostCommits(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newCheckpointFixture(t)
-		f.verifier.lostCommits.add(entriesAcceptedAt(time.Now()))
-		checkLostCommitsSince(t, &f.verifier.lostCommits, time.Time{})
-	})
-}

@@ -97,7 +97,7 @@ func (v *SequenceVerifier) verifyLocally(
 		return VerificationResult{}, err
 	}
 	if req.Query.Has(replicasParameter) {
-		seqs, err := v.listReplicaSeqs(node)
+		seqs, err := v.listSeqsInWAL(node)
 		return VerificationResult{Node: node, Replicas: appendSeqsToRanges(nil, seqs)}, err
 	}
 	return v.VerifyMessagesOfNode(ctx, node, since)

@@ -1,42 +1,337 @@
 package recovery
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync/atomic"
 	"time"
 
+	"forebay/raftstate/failover"
+	"forebay/sink"
+	"forebay/sink/retry"
 	"forebay/wal"
 	"forebay/wal/message"
 )
 
-// walBlockRetention is how long the WAL keeps messages that are already in PostgreSQL. If a
-// database failover loses the most recent messages, the node can insert them again from the WAL.
-const walBlockRetention = time.Minute
+const (
+	// walBlockRetention is how long the WAL keeps messages that are already in PostgreSQL. It exceeds
+	// fence.MaxFailoverLag.
+	walBlockRetention = time.Minute
+	retainerInterval  = failover.HeartbeatInterval
+	// maxRetainerBackoff caps the pause after failed checks, which doubles each time.
+	maxRetainerBackoff = time.Minute
+	idsPerLookup       = 5000
+	// ownerRepairTimeout is how long a reachable node may make no progress with its lost messages
+	// before its WAL follower stores them. The owner goes first, because it remembers which of them
+	// it has sent.
+	ownerRepairTimeout = failover.Target
+)
 
-// retainedBlockCleaner deletes old WAL blocks (batches of messages). After all messages of a block
-// have reached the store, the WAL retains the block for a while, in case a database failover loses
-// those messages.
-type retainedBlockCleaner struct {
-	wal            *wal.Log
-	blocksToDelete []message.ID // the blocks to delete next
-	blocksListedAt time.Time    // when blocksToDelete was collected
+// RetainerConfig configures a Retainer. All fields are required.
+type RetainerConfig struct {
+	Database interface { // see postgres.Store
+		Health() sink.Health
+		RetentionCutoff(ctx context.Context) (time.Time, error)
+		StoredIDs(ctx context.Context, ids []message.ID) ([]message.ID, error)
+	}
+	Drain interface { // see drain.Drain
+		StoreEntries(ctx context.Context, entries []message.Entry, reinsert bool) error
+	}
+	Fencer      Fencer
+	IsReachable func(node uint16) bool
 }
 
-// deleteRetainedBlocksIfDue deletes the WAL blocks in b.blocksToDelete, and then refills that list
-// with the next blocks to delete. It acts only in these two cases:
+// Retainer makes a database failover lose no message. The WAL retains a block after the database
+// has its messages, whether the block is this node's own or a replica. The Retainer deletes the
+// block once no standby that lacks it could still be promoted.
 //
-//   - Disk space is low.
-//   - databaseUnchanged is true, and the list was filled more than walBlockRetention ago.
-//
-// databaseUnchanged means that all of the following are true:
-//
-//   - A verification found no message that had to be recovered from the WAL.
-//   - The database has not failed over since that verification.
-//   - The database is up.
-func (b *retainedBlockCleaner) deleteRetainedBlocksIfDue(ctx context.Context, databaseUnchanged bool) {
-	stats := b.wal.Stats()
-	lowOnDisk := stats.DiskFull || stats.CountedBytes > int64(b.wal.Limits().MaxDiskBytes)/2
-	if (lowOnDisk || (databaseUnchanged && time.Since(b.blocksListedAt) > walBlockRetention)) &&
-		b.wal.DeleteBlocks(ctx, b.blocksToDelete) == nil {
-		b.blocksToDelete, b.blocksListedAt = b.wal.TakeCompletedBlockIDs(), time.Now()
+// When the database server changes, and at startup, every block in the WAL may have been stored on
+// another server. Each is therefore looked up once it is retained, and stored again if necessary.
+// Its retention then starts anew.
+type Retainer struct {
+	cfg    RetainerConfig
+	node   uint16
+	wal    *wal.Log
+	logger *slog.Logger
+	// This node's messages up to embeddedStoreLastSeq do not belong in the database.
+	embeddedStoreLastSeq uint64
+
+	lostCommits     lostCommits
+	checkedServerID atomic.Pointer[string] // see hasChecked
+	mustCheckAgain  atomic.Bool
+
+	// The remaining fields are used only by the goroutine that calls Run.
+	serverID string // see sink.Health.ServerID
+	// lastEarlierBlock has each node's newest block at the time when serverID was first seen.
+	lastEarlierBlock map[uint16]message.ID
+	unconfirmed      []message.ID      // retained blocks that the server may lack
+	confirmed        []confirmedBlocks // all other retained blocks, oldest first
+	// leftToOwners is the number of lost messages that the last check has left to other nodes. It
+	// has not changed since leftToOwnersSince.
+	leftToOwners      int
+	leftToOwnersSince time.Time
+	backoff           time.Duration
+	nextCheckAt       time.Time
+}
+
+// confirmedBlocks are blocks whose messages the database had at a certain time.
+type confirmedBlocks struct {
+	lastIDs []message.ID
+	at      time.Time
+	epoch   uint64 // fence.State.Epoch at that time
+}
+
+// NewRetainer returns the Retainer of a node with PostgreSQL. It must be called after CheckNotStale.
+func (d *DataDir) NewRetainer(cfg RetainerConfig) *Retainer {
+	return &Retainer{
+		cfg: cfg, node: d.cfg.NodeID, wal: d.wal, logger: d.logger,
+		embeddedStoreLastSeq: d.embeddedStoreLastSeq,
+		lostCommits:          lostCommits{fencer: cfg.Fencer},
 	}
+}
+
+// LostCommitsSince returns a time since which the database has lost commits: when the oldest of the
+// messages that had to be stored again was accepted. It returns the zero time if no message was
+// stored again within the last hour, or only because an operator has restored the database.
+func (r *Retainer) LostCommitsSince() time.Time { return r.lostCommits.since() }
+
+// hasChecked reports whether the Retainer has tried once to store what the given server lacks.
+func (r *Retainer) hasChecked(serverID string) bool {
+	checked := r.checkedServerID.Load()
+	return checked != nil && *checked == serverID
+}
+
+// checkAgain makes the Retainer act as if the server had changed.
+func (r *Retainer) checkAgain() { r.mustCheckAgain.Store(true) }
+
+// Run deletes retained blocks and stores lost messages again until ctx is canceled.
+func (r *Retainer) Run(ctx context.Context) error {
+	// The verifier waits for the first check, so run between its polls.
+	return retry.RunPeriodically(ctx, retainerInterval/2, retainerInterval, func() {
+		if err := r.runOnce(ctx); err != nil && ctx.Err() == nil {
+			r.logger.Warn("cannot check or delete the WAL's retained messages; will retry", "err", err)
+		}
+	})
+}
+
+func (r *Retainer) runOnce(ctx context.Context) error {
+	health := r.cfg.Database.Health()
+	isUp := health.Up && !health.Importing
+	if isUp && (r.mustCheckAgain.Swap(false) || health.ServerID != r.serverID) {
+		if err := r.suspectAllBlocks(health.ServerID); err != nil {
+			return err
+		}
+	}
+	hasNewBlocks := r.takeNewBlocks()
+
+	var err error
+	if isUp && !time.Now().Before(r.nextCheckAt) {
+		err = r.checkUnconfirmed(ctx)
+		r.checkedServerID.Store(&health.ServerID)
+	}
+
+	switch {
+	// While nothing is stored, the space would soon be used up again, and a failover is likely.
+	case r.isLowOnDisk() && (health.Up || hasNewBlocks):
+		return errors.Join(err, r.deleteToFreeSpace(ctx, isUp))
+	case isUp:
+		return errors.Join(err, r.deleteExpired(ctx))
+	}
+	return nil
+}
+
+// suspectAllBlocks forgets which blocks the database has.
+func (r *Retainer) suspectAllBlocks(serverID string) error {
+	blocksByNode, err := r.wal.ListBlockIDsByNode()
+	if err != nil {
+		return fmt.Errorf("list WAL blocks: %w", err)
+	}
+	r.lastEarlierBlock = map[uint16]message.ID{}
+	for node, blocks := range blocksByNode {
+		r.lastEarlierBlock[node] = slices.MaxFunc(blocks, message.ID.Compare)
+	}
+
+	for _, c := range r.confirmed {
+		r.unconfirmed = append(r.unconfirmed, c.lastIDs...)
+	}
+	r.serverID, r.confirmed = serverID, nil
+	r.leftToOwners, r.backoff, r.nextCheckAt = 0, 0, time.Time{}
+	return nil
+}
+
+// takeNewBlocks takes over the blocks that the WAL has begun to retain, and reports whether there
+// were any. News that a replica was stored can arrive long after a failover has undone that.
+func (r *Retainer) takeNewBlocks() bool {
+	blocks := r.wal.TakeCompletedBlockIDs()
+	var storedOnThisServer []message.ID
+	for _, id := range blocks {
+		if id.Compare(r.lastEarlierBlock[id.Node()]) <= 0 {
+			r.unconfirmed = append(r.unconfirmed, id)
+		} else {
+			storedOnThisServer = append(storedOnThisServer, id)
+		}
+	}
+
+	r.confirm(storedOnThisServer)
+	return len(blocks) > 0
+}
+
+func (r *Retainer) confirm(blocks []message.ID) {
+	if len(blocks) > 0 {
+		r.confirmed = append(r.confirmed, confirmedBlocks{blocks, time.Now(), r.cfg.Fencer.State().Epoch})
+	}
+}
+
+// checkUnconfirmed looks up the unconfirmed blocks in the database, most urgent first, and stores
+// the messages that it lacks. It pauses further checks after an error.
+func (r *Retainer) checkUnconfirmed(ctx context.Context) (errs error) {
+	blocks := r.unconfirmed
+	slices.SortFunc(blocks, func(a, b message.ID) int {
+		return cmp.Or(cmp.Compare(a.Priority(), b.Priority()), a.Compare(b))
+	})
+
+	r.unconfirmed = nil
+	leftToOwners := 0
+	for batch := range r.wal.ReadBlocks(blocks, sink.MaxBatchBytes) {
+		left, err := r.checkBatch(ctx, batch)
+		leftToOwners += left
+		errs = cmp.Or(errs, err)
+
+		blocks = blocks[len(batch):]
+		if ctx.Err() != nil || !r.cfg.Database.Health().Up {
+			r.unconfirmed = append(r.unconfirmed, blocks...)
+			break
+		}
+	}
+
+	if leftToOwners != r.leftToOwners {
+		r.leftToOwners, r.leftToOwnersSince = leftToOwners, time.Now()
+	}
+	if errs == nil {
+		r.backoff = 0
+		return nil
+	}
+	r.backoff = min(max(retainerInterval/2, 2*r.backoff), maxRetainerBackoff)
+	r.nextCheckAt = time.Now().Add(r.backoff)
+	return errs
+}
+
+// checkBatch confirms the blocks whose messages the database has afterward, and returns the others
+// to r.unconfirmed. leftToOwners counts the lost messages that it has not tried to store.
+func (r *Retainer) checkBatch(ctx context.Context, batch []wal.Block) (leftToOwners int, errs error) {
+	isLost, lookupErr := r.findLost(ctx, batch)
+
+	var intact, repaired []message.ID
+	var toStore []message.Entry
+	for _, b := range batch {
+		lost := slices.DeleteFunc(b.Entries, func(e message.Entry) bool { return !isLost[e.ID] })
+		switch {
+		case lookupErr != nil || b.Err != nil:
+			r.unconfirmed = append(r.unconfirmed, b.LastID)
+			errs = cmp.Or(errs, lookupErr, b.Err)
+		case len(lost) == 0:
+			intact = append(intact, b.LastID)
+		case r.isLeftTo(b.LastID.Node()):
+			r.unconfirmed = append(r.unconfirmed, b.LastID)
+			leftToOwners += len(lost)
+		default:
+			repaired, toStore = append(repaired, b.LastID), append(toStore, lost...)
+		}
+	}
+	r.confirm(intact)
+	if len(toStore) == 0 {
+		return leftToOwners, errs
+	}
+
+	r.lostCommits.add(toStore)
+	if err := r.cfg.Drain.StoreEntries(ctx, toStore, true); err != nil {
+		r.unconfirmed = append(r.unconfirmed, repaired...)
+		return leftToOwners, fmt.Errorf("store lost messages: %w", err)
+	}
+	r.confirm(repaired)
+	r.logger.Warn("the store lost messages; those retained in the WAL were stored again", "recovered", len(toStore))
+	return leftToOwners, errs
+}
+
+// findLost returns the messages of a batch that the database should have, but lacks. It asks by ID,
+// because a node that has lost its newest messages may have used their sequence numbers again.
+func (r *Retainer) findLost(ctx context.Context, batch []wal.Block) (isLost map[message.ID]bool, _ error) {
+	cutoff, err := r.cfg.Database.RetentionCutoff(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("read retention cutoff: %w", err)
+	}
+
+	isLost = map[message.ID]bool{}
+	var ids []message.ID
+	for _, b := range batch {
+		for _, e := range b.Entries {
+			wasEmbedded := e.ID.Node() == r.node && e.Seq <= r.embeddedStoreLastSeq
+			if !wasEmbedded && !e.ID.Time().Before(cutoff) {
+				isLost[e.ID], ids = true, append(ids, e.ID)
+			}
+		}
+	}
+
+	for chunk := range slices.Chunk(ids, idsPerLookup) {
+		stored, err := r.cfg.Database.StoredIDs(ctx, chunk)
+		if err != nil {
+			return nil, fmt.Errorf("look up retained messages: %w", err)
+		}
+		for _, id := range stored {
+			delete(isLost, id)
+		}
+	}
+	return isLost, nil
+}
+
+// isLeftTo reports whether another node can be expected to store its own lost messages.
+func (r *Retainer) isLeftTo(owner uint16) bool {
+	isStuck := r.leftToOwners > 0 && time.Since(r.leftToOwnersSince) >= ownerRepairTimeout
+	return owner != r.node && r.cfg.IsReachable(owner) && !isStuck
+}
+
+// deleteExpired deletes the blocks that were confirmed walBlockRetention ago. The epochs must have
+// advanced as far, because they measure a standby's lag, and stand still during an outage.
+func (r *Retainer) deleteExpired(ctx context.Context) error {
+	epoch := r.cfg.Fencer.State().ConfirmedEpoch
+	count := 0
+	for _, c := range r.confirmed {
+		if time.Since(c.at) < walBlockRetention || epoch < c.epoch+uint64(walBlockRetention.Milliseconds()) {
+			break
+		}
+		count++
+	}
+	return r.deleteOldest(ctx, count)
+}
+
+func (r *Retainer) isLowOnDisk() bool {
+	stats := r.wal.Stats()
+	return stats.DiskFull || stats.CountedBytes > int64(r.wal.Limits().MaxDiskBytes)/2
+}
+
+// deleteToFreeSpace ends the retention of all blocks, except those that are being checked.
+func (r *Retainer) deleteToFreeSpace(ctx context.Context, canCheck bool) error {
+	if !canCheck {
+		r.confirm(r.unconfirmed)
+		r.unconfirmed = nil
+	}
+	return r.deleteOldest(ctx, len(r.confirmed))
+}
+
+// deleteOldest deletes the blocks of the first count elements of r.confirmed.
+func (r *Retainer) deleteOldest(ctx context.Context, count int) error {
+	var blocks []message.ID
+	for _, c := range r.confirmed[:count] {
+		blocks = append(blocks, c.lastIDs...)
+	}
+
+	if err := r.wal.DeleteBlocks(ctx, blocks); err != nil {
+		return fmt.Errorf("delete WAL blocks: %w", err)
+	}
+	r.confirmed = slices.Delete(r.confirmed, 0, count)
+	return nil
 }

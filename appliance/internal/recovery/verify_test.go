@@ -84,10 +84,9 @@ func TestVerificationRunsAtStartupAfterFailoverAndDaily(t *testing.T) {
 		checkAfter("after the store is up", 10*time.Second, 1, func() {})
 		checkAfter("after almost a day", 23*time.Hour, 1, func() {})
 		checkAfter("on the next day", time.Hour, 2, func() { s.health.ServerID, s.err = "b", sink.ErrNotFound })
-		// A failover causes two: one of the most recent messages, and a full one.
-		checkAfter("after a failover", 10*time.Second, 4, func() { s.err = nil })
-		checkAfter("after a failed verification", 2*time.Minute, 5, func() {})
-		checkAfter("with no further changes", 20*time.Hour, 5, cancel)
+		checkAfter("after a failover", 10*time.Second, 3, func() { s.err = nil })
+		checkAfter("after a failed verification", 2*time.Minute, 4, func() {})
+		checkAfter("with no further changes", 20*time.Hour, 4, cancel)
 		if err := <-runErr; err != nil {
 			t.Error(err)
 		}

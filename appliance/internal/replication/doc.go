@@ -1,5 +1,5 @@
-// Package replication keeps a replica of each message on another node until the store has the
-// message.
+// Package replication keeps a replica of each message on another node until the store can no
+// longer lose the message.
 //
 // # Guarantees
 //
@@ -7,13 +7,18 @@
 // for which no other node can act as the follower: the node keeps accepting messages, marks each
 // response with the header Forebay-Replicas: 1, and replicates the messages as soon as it has a
 // follower again. Replication is off with buffer.replicas: 1, and in a cluster of one node.
-// Once two nodes have a message, it reaches the store even if either node is lost permanently.
+// Once two nodes have a message, it reaches the store even if either node is lost permanently. That
+// also holds if the database fails over to a lagging standby at the same time.
 //
 // # Design
 //
-// Each node owns its WAL. The owner's Replicator sends all changes of that WAL, including
-// deletions, to one other node, its WAL follower (unrelated to Raft followers). The follower writes
-// the replicas to its own WAL, next to its own messages: see wal.Log.ApplyReplicaChanges.
+// Each node owns its WAL. The owner's Replicator sends all changes of that WAL to one other node, its
+// WAL follower (unrelated to Raft followers). The follower writes the replicas to its own WAL, next
+// to its own messages: see wal.Log.ApplyReplicaChanges.
+//
+// Once the store has a block's messages, whichever node has inserted them, the replica is retained
+// like the follower's own blocks. From then on it belongs to recovery.Retainer, which deletes it
+// later, or stores it again after a failover.
 //
 // Replicas are orphaned if their owner is lost (Follower.isLost), or has lost its own copies.
 // A Follower drains orphaned replicas to the store. The store identifies each message by its ID and
@@ -24,7 +29,8 @@
 // # Failure cases
 //
 //   - The follower fails, is slow or is full: another node becomes the follower and receives the
-//     whole WAL. The former follower is told to delete its replicas as soon as it responds again.
+//     whole backlog. The former follower is told to delete its replicas of the backlog as soon as it
+//     responds again.
 //   - The owner restarts with its WAL: it continues where it left off, and drains its messages to
 //     the store itself.
 //   - The owner restarts with an older WAL: it lacks the newest messages, which the follower drains

@@ -468,28 +468,26 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 // cover. The RPC covers blocks from the start of the list, up to a size of initialSyncRPCBytes. If
 // the node is the current WAL follower, the RPC carries the blocks themselves. Any other node is
 // told to delete its replicas of the blocks.
+//
+// A retained block is neither sent nor deleted. The node that had its replica when it was stored
+// retains that replica, so a change of follower copies only the backlog.
 func (r *Replicator) sendOrDeleteBlocks(
 	ctx context.Context, node uint16, blocks []message.ID,
 ) (remainingBlocks []message.ID, err error) {
 	var pageData []byte
 	for ; len(blocks) > 0 && len(pageData) < initialSyncRPCBytes; blocks = blocks[1:] {
-		if node != r.follower.node {
-			pageData = wal.AppendBlockDeletion(pageData, blocks[0])
-			continue
-		}
-		entries, blockData, err := r.WAL.ReadBlock(blocks[0])
-		if err != nil {
-			return blocks, err
-		}
-		// Never send a block to the node whose WAL the block came from. That node would reject the
-		// block, even if it has lost its WAL.
-		blockNeeded := blocks[0].Node() != node
-		if blocks[0].Node() == r.Node {
-			blockNeeded = slices.ContainsFunc(entries, func(e message.Entry) bool {
-				return r.WAL.ContainsSequence(e.Seq)
-			})
-		}
-		if blockNeeded {
+		switch id := blocks[0]; {
+		case id.Node() == node:
+			// A node rejects a block from its own WAL, even if it has lost that WAL.
+		case r.WAL.IsRetained(id):
+			pageData = wal.AppendBlockRetention(pageData, id)
+		case node != r.follower.node:
+			pageData = wal.AppendBlockDeletion(pageData, id)
+		default:
+			_, blockData, err := r.WAL.ReadBlock(id)
+			if err != nil {
+				return blocks, err
+			}
 			pageData = append(pageData, blockData...)
 		}
 	}

@@ -179,6 +179,15 @@ func (n *testNode) appendMessages(count int) (ids []message.ID) {
 	return ids
 }
 
+// retainsAll reports whether the node retains the given messages, each of which must have a block of
+// its own.
+func (n *testNode) retainsAll(ids []message.ID) bool {
+	return !slices.ContainsFunc(ids, func(id message.ID) bool {
+		entries, _, err := n.log.ReadBlock(id)
+		return err != nil || len(entries) == 0 || !n.log.IsRetained(id)
+	})
+}
+
 // eventually polls a condition on virtual time, and gives up after a quarter of
 // sourceNodeSilenceTimeout.
 func (n *testNetwork) eventually(description string, condition func() bool) {
@@ -321,7 +330,7 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 				}
 				n.store.setAvailable(true)
 				n.eventually("the store has all messages", n.allMessagesStoredCondition(ids))
-				n.eventually("no replicas are left", hasReplicas(third, 0))
+				n.eventually("node 3 retains the replicas", func() bool { return third.retainsAll(ids) })
 			})
 		})
 	}
@@ -406,6 +415,46 @@ func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
 			hasReplica(second) {
 			t.Errorf("node 3 has state %q (error %v) and node 2 has a replica: %v; want canceled and false",
 				e.EncodedState, err, hasReplica(second))
+		}
+	})
+}
+
+// A former follower deletes its replicas of the backlog, which the new follower has. It must retain
+// those that were stored, even if it was cut off at that time, because it has the only ones.
+func TestFormerFollowerRetainsStoredReplicas(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2),
+			n.startNode(3, n.newWALDir(), 2)
+		n.eventually("node 2 follows node 1", func() bool { return owner.replicator.FollowerNode() == 2 })
+		ids := owner.appendMessages(3)
+		storeNext := func() {
+			entries, err := owner.log.NextBatch(t.Context(), 1, 0)
+			if err = errors.Join(err, owner.log.Complete(t.Context(), entries)); err != nil {
+				t.Fatal(err)
+			}
+			owner.replicator.WaitUntilChangesReplicated()
+		}
+		setPartitioned := func(partitioned bool) {
+			n.mu.Lock()
+			defer n.mu.Unlock()
+			n.partitioned[2] = partitioned
+		}
+
+		storeNext()
+		setPartitioned(true)
+		storeNext()
+		n.eventually("node 3 follows node 1", func() bool { return owner.replicator.FollowerNode() == 3 })
+		setPartitioned(false)
+		n.eventually("node 2 is up to date", owner.replicator.WaitUntilChangesReplicated)
+
+		blocks, err := second.log.ListBlockIDsByNode()
+		if err != nil || len(blocks[1]) != 2 || !second.retainsAll(ids[:2]) {
+			t.Errorf("node 2 has %v (%v), want it to retain exactly %v", blocks[1], err, ids[:2])
+		}
+		if blocks, err := third.log.ListBlockIDsByNode(); err != nil || !slices.Equal(blocks[1], ids[2:]) {
+			t.Errorf("node 3 has %v (%v), want only the backlog %v", blocks[1], err, ids[2:])
 		}
 	})
 }

@@ -303,6 +303,10 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			return err
 		}},
 		{"missing", 2500, func() error { _, err := f.MissingSequences(ctx, 9, 1000, 2000, 10); return err }},
+		{"stored", 50, func() error {
+			_, err := f.StoredIDs(ctx, []message.ID{message.MinIDAt(now.Add(-oneDay)), message.MinIDAt(now)})
+			return err
+		}},
 		{"count", 5000, func() error { _, err := f.CountInSequenceRange(ctx, 9, 1000, 2000); return err }},
 		{"look up idempotency keys", 10, func() error {
 			_, err := f.LookupIdempotencyKeys(ctx, []string{"big"}, []string{"key"})

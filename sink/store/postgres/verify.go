@@ -83,6 +83,12 @@ func (s *Store) MissingSequences(
 		missingSequencesSQL, int32(node), firstSeq, lastSeq, int64(limit))
 }
 
+// StoredIDs returns those of the given messages that the database has, including erased ones.
+func (s *Store) StoredIDs(ctx context.Context, ids []message.ID) ([]message.ID, error) {
+	const sql = "/* find_stored */ SELECT id FROM messages WHERE id = ANY($1)"
+	return queryInTx(ctx, s.database, "find_stored", pgx.RowTo[message.ID], sql, ids)
+}
+
 // FirstSequenceSince implements sink.Store.
 func (s *Store) FirstSequenceSince(
 	ctx context.Context, node uint16, t time.Time,
