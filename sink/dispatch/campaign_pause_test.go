@@ -44,3 +44,29 @@ func TestPauseHoldsOnlyItsCampaignAndEnds(t *testing.T) {
 		}
 	})
 }
+
+// A crash or a failover can leave a message with the status sending, which cannot be canceled. The
+// pause must neither hold it, because the cancellation could then never finish, nor send it.
+func TestInterruptedMessageOfPausedCampaignBecomesCancelable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		h.PauseCampaign(dispatch.Campaign{Account: "a", ClientRef: "sale"}, func(message.ID) bool { return true })
+
+		m := newWebhook("a", "endpoint", 0)
+		m.ClientRef, m.Status = "sale", message.Sending
+		queue.insert(true, m)
+		time.Sleep(time.Minute)
+
+		if err := h.CancelAll(t.Context(), "a", func(message.CancelCounts) {}); err != nil {
+			t.Fatal(err)
+		}
+		if s := queue.soleMessageState(); s.Status != message.Canceled || !s.MaybeSent {
+			t.Errorf("got the status %v with maybe_sent %v, want canceled and true", s.Status, s.MaybeSent)
+		}
+		if sent := channel.acceptedMessageBodies(); len(sent) > 0 {
+			t.Errorf("%q was sent", sent)
+		}
+	})
+}
