@@ -48,7 +48,8 @@ type Config struct {
 	// the next commit; a pause lets more messages share that commit.
 	Replicate func(changes []byte, to message.SeqPosition) (commitDelay time.Duration)
 	// RetainCompleted keeps a block on disk even after all of its messages have been drained to the
-	// store. The block stays until it is passed to Log.DeleteBlocks. See Log.TakeCompletedBlockIDs.
+	// store. That includes replicas. The block stays until it is passed to Log.DeleteBlocks. See
+	// Log.TakeCompletedBlockIDs.
 	RetainCompleted bool
 
 	// Hooks for tests.

@@ -42,6 +42,7 @@
 //
 //  1. Until Tracker.Current has reached a version, code writes exactly what the previous release
 //     writes. For anything but a field, such as a new kind of key, the writer checks that itself.
+//     The exception is a hint that the previous release ignores, and is right without.
 //  2. Code reads an encoding whatever Tracker.Current returns. Finalizing does not rewrite stored
 //     data, so the reader of a stored encoding outlives the writer.
 //  3. A node calls Tracker.Raise before it handles data of a higher version, whether the data comes
