@@ -34,7 +34,7 @@ var rareFaults = []fault{
 	{"point another cluster at the database", (*testCluster).startForeignClusterNode},
 	{"hang the database", (*testCluster).hangDatabase},
 	{"crash the database without synchronous commit", (*testCluster).crashDatabaseWithAsyncCommit},
-	{"fail over to a lagging standby", func(c *testCluster, _ uint16) { c.failOver() }},
+	failoverFault,
 	{"bring the old primary back", (*testCluster).bringOldPrimaryBack},
 	{"return after the replica was stored", (*testCluster).restartAfterReplicaIsDrained},
 	{"isolate a node that has a backlog", (*testCluster).isolateNodeWithBacklog},
@@ -46,6 +46,7 @@ var rareFaults = []fault{
 	}},
 	{"lose the follower two minutes after the node", (*testCluster).destroyNodeThenWALFollower},
 	{"lose a node while its follower is unreachable", (*testCluster).loseNodeWhileFollowerIsIsolated},
+	failoverWithLostDiskFault,
 }
 
 func (c *testCluster) forEachNodeInTurn(firstNode uint16, action func(n uint16)) {
@@ -218,32 +219,11 @@ func (c *testCluster) crashDatabaseWithAsyncCommit(n uint16) {
 	c.awaitStored()
 }
 
-// failOver promotes a standby that lacks the last few seconds of commits. It returns the old
-// primary, which is stopped.
-func (c *testCluster) failOver() (oldPrimary *pgtest.Postgres) {
-	// The failover will lose the commits made from now on. A delivery's outcome is committed
-	// shortly after the delivery, so the outcome of a delivery that has just happened can be lost
-	// too. The recorded failover period therefore starts one second in the past.
-	start := time.Now().Add(-time.Second)
-	standby := c.postgres.StartStandby()
-	c.postgres.DetachStandby(standby)
-	c.sleepRandomDuration(2*time.Second, 10*time.Second)
-	if lagRows := len(c.readRows(c.postgres)) - len(c.readRows(standby)); lagRows <= 0 {
-		c.t.Errorf("seed %d: the standby does not lag", c.seed)
-	}
-	c.postgres.FailOver(standby)
-	c.recorder.update(func(h *runHistory) {
-		h.failovers = append(h.failovers, period{start, time.Now().Add(time.Millisecond)})
-	})
-	c.awaitStored()
-	return standby
-}
-
 // bringOldPrimaryBack fails the database over to a new PostgreSQL primary, and starts the old
 // primary again. It then restarts each node with a database URL that lists the old primary first.
 // No node may use the old primary, although that server accepts writes.
 func (c *testCluster) bringOldPrimaryBack(firstNode uint16) {
-	oldPrimary := c.failOver()
+	oldPrimary := c.failOver(func() {})
 	oldPrimary.Start()
 	rowCountBefore := len(c.readRows(oldPrimary))
 	c.forEachNodeInTurn(firstNode, func(n uint16) {

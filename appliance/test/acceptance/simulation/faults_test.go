@@ -35,13 +35,17 @@ var commonFaults = []fault{
 	}},
 }
 
-// lostNodeFault is the only fault after which not all nodes are running, so it must be the last.
+// After lostNodeFault, not all nodes are running, so it must be the last.
 var lostNodeFault = fault{"lose a node that never returns", func(c *testCluster, n uint16) {
+	c.loseNodeForGood(n)
+	time.Sleep(failover.Target)
+}}
+
+func (c *testCluster) loseNodeForGood(n uint16) {
 	c.lostNode.Store(uint32(n))
 	c.recorder.update(func(h *runHistory) { h.nodeLostAt = time.Now() })
 	c.killAndEraseDisk(n)
-	time.Sleep(failover.Target)
-}}
+}
 
 func (c *testCluster) sleepRandomDuration(minDuration, maxDuration time.Duration) {
 	time.Sleep(randomDuration(c.random, minDuration, maxDuration))

@@ -28,6 +28,7 @@ func TestSwarmWithRandomSeeds(t *testing.T) {
 	c.requireOfEachRule(t, "the rule %q has never applied", func(r rule) bool { return c.checkCounts[r.name] > 0 })
 
 	c.runSwarms(t, threeNodesWithRareFaults, randomSeeds(25))
+	c.runSwarms(t, threeNodesWithFailovers, randomSeeds(25))
 	c.runSwarms(t, threeNodes, randomSeeds(50))
 	c.runSwarms(t, oneNode, randomSeeds(500))
 }

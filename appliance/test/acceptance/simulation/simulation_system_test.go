@@ -18,17 +18,17 @@ func TestClusterSimulationOfRareFaults(t *testing.T) {
 	}
 }
 
-// threeNodesWithRareFaults leaves out the faults that lose committed changes, because the rules
-// take a cancellation or a recorded outcome as permanent.
+// threeNodesWithRareFaults leaves out the faults that lose committed changes. The rules allow for
+// that only in a failover, and threeNodesWithFailovers has those.
 var threeNodesWithRareFaults = deployment{
-	name: "rare", nodeIDs: allNodes,
+	name: "rare", nodeIDs: allNodes, nodeLoss: lostNodeFault,
 	faults:  filter(rareFaults, func(f fault) bool { return !slices.Contains(faultsOnlyForFixedWorkload, f.name) }),
 	command: "make test-system PKG=" + thisPackage + " RUN=TestSwarmWithRareFaults",
 }
 
 var faultsOnlyForFixedWorkload = []string{
 	"restore all nodes together", "crash the database without synchronous commit",
-	"fail over to a lagging standby", "bring the old primary back",
+	"bring the old primary back", failoverFault.name, failoverWithLostDiskFault.name,
 }
 
 func TestSwarmWithRareFaults(t *testing.T) {

@@ -47,7 +47,9 @@ type checker struct {
 	waits          []wait
 	periodsByQueue map[periodsKey]periods
 
-	verdict verdict // of the rule that is being checked
+	// These belong to the rule that is being checked.
+	ruleName string
+	verdict  verdict
 }
 
 // verdict is the result of checking one rule.
@@ -106,7 +108,7 @@ func newChecker(h *runHistory) *checker {
 }
 
 func (c *checker) check(r rule) verdict {
-	c.verdict = verdict{}
+	c.ruleName, c.verdict = r.name, verdict{}
 	r.check(c)
 	return c.verdict
 }
@@ -114,7 +116,7 @@ func (c *checker) check(r rule) verdict {
 // expect counts one application of the current rule, and records a violation unless it holds.
 func (c *checker) expect(holds bool, m *plannedMessage, format string, args ...any) {
 	c.verdict.checkCount++
-	if !holds {
+	if !holds && !c.excuse(commitsLost, c.mayHaveLostCommits(m)) {
 		c.verdict.violations = append(c.verdict.violations, violation{fmt.Sprintf(format, args...), m})
 	}
 }
@@ -332,7 +334,7 @@ func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
 func (c *checker) indexChanges() {
 	add := func(p period, s setting, value string, isCertain bool) {
 		p.end = c.latestEffect(p)
-		c.changesOf[s] = append(c.changesOf[s], settingChange{p, s, value, isCertain})
+		c.changesOf[s] = append(c.changesOf[s], settingChange{p, s, value, isCertain && !c.mayBeLost(s, p)})
 	}
 
 	for _, change := range c.swarm.changes {

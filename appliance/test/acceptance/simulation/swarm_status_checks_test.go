@@ -22,7 +22,8 @@ func (c *checker) checkNothingIsLost() {
 		}
 	}
 	for _, r := range c.orphans {
-		c.expect(c.mayBeErased(r.message), r.message, "%s was sent, but is in no list", r.id)
+		holds := c.mayBeErased(r.message) || c.excuse(commitsLost, c.mayHaveLostKey(r.id))
+		c.expect(holds, r.message, "%s was sent, but is in no list", r.id)
 	}
 
 	for _, m := range c.messages {
@@ -119,7 +120,8 @@ func (c *checker) checkMaybeSent() {
 			// A provider that reports a failure says that it has not sent the message after all.
 			sentCount := len(filter(m.requests, vendorRequest.wentOut))
 			failureCount := len(m.reportsOf(reportFailed, reportOptedOut, reportTemporary))
-			holds := sentCount <= failureCount || c.excuse(suppressedInFlight, m.hasRestoredRecipient())
+			holds := sentCount <= failureCount || c.excuse(suppressedInFlight, m.hasRestoredRecipient()) ||
+				c.excuse(commitsLost, c.mayHaveLostState(state))
 			c.expectOf(m, holds, "is %s without maybe_sent, but went out", state.Status)
 		}
 	}

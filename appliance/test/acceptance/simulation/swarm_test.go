@@ -23,6 +23,9 @@ type deployment struct {
 	name    string
 	nodeIDs []uint16
 	faults  []fault // of which the seed chooses up to two
+	// minFaultCount is how many it chooses at least.
+	minFaultCount int
+	nodeLoss      fault // ends a run whose plan loses a node; zero for a single node
 	// command runs the deployment with the seed in FOREBAY_TEST_SEED.
 	command string
 }
@@ -36,7 +39,7 @@ var (
 		command: "make test PKG=" + thisPackage + " RUN=TestSwarmWithFixedSeeds/^node",
 	}
 	threeNodes = deployment{
-		name: "cluster", nodeIDs: allNodes, faults: commonFaults,
+		name: "cluster", nodeIDs: allNodes, faults: commonFaults, nodeLoss: lostNodeFault,
 		command: "make test PKG=" + thisPackage + " RUN=TestSwarmWithFixedSeeds/^cluster",
 	}
 )
@@ -85,7 +88,7 @@ func (c *coverage) runSwarms(t *testing.T, d deployment, seeds []uint64) {
 
 			sim.Run(t, func(t *testing.T) {
 				cluster := newTestCluster(t, seed, d.nodeIDs)
-				h := startSwarm(cluster, plan).run(swarmDuration, d.chooseFaults(seed))
+				h := startSwarm(cluster, plan).run(swarmDuration, d.chooseFaults(seed), d.nodeLoss)
 				c.checkRules(t, h)
 				if !t.Failed() {
 					c.checkControls(h)
@@ -105,7 +108,7 @@ func (d deployment) chooseFaults(seed uint64) (faults []fault) {
 		count = pick(random, []int{0, 0, 2})
 	}
 
-	for range count {
+	for range max(count, d.minFaultCount) {
 		faults = append(faults, pick(random, d.faults))
 	}
 	return faults

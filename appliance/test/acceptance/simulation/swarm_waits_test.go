@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"forebay/raftstate/failover"
 )
 
 // This file finds when messages and callbacks have waited, and what the manual accepts as a reason.
@@ -325,8 +327,15 @@ func (c *checker) campaignPausesOf(q queue) (pauses periods) {
 	const maxPause = 30 * time.Second
 
 	for _, x := range c.swarm.cancellations {
-		if x.account == q.account.name && isCampaignReference(x.reference) && !x.isComplete {
-			pauses = append(pauses, x.extendedBy(maxPause))
+		if x.account != q.account.name || !isCampaignReference(x.reference) {
+			continue
+		}
+
+		// A failover brings canceled messages back into the pause. They may take a second pass.
+		if pause := x.extendedBy(maxPause); c.failovers.anyOverlaps(pause.start, pause.end) {
+			pauses = append(pauses, period{x.start, c.latestEffect(pause).Add(failover.Target)})
+		} else if !x.isComplete {
+			pauses = append(pauses, pause)
 		}
 	}
 	return pauses

@@ -215,7 +215,7 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 
 // run lets the accounts work for the given time, and injects the faults meanwhile. It then heals
 // the stand-ins, waits until nothing is pending, and returns the history.
-func (s *swarm) run(duration time.Duration, faults []fault) *runHistory {
+func (s *swarm) run(duration time.Duration, faults []fault, nodeLoss fault) *runHistory {
 	c := s.cluster
 	stopWorkload := s.startWorkload()
 	for _, f := range faults {
@@ -232,7 +232,7 @@ func (s *swarm) run(duration time.Duration, faults []fault) *runHistory {
 	time.Sleep(lastOutageLead)
 	losesNode := s.plan.losesNode && !c.isSingleNode()
 	if losesNode {
-		c.injectAndRecover(lostNodeFault)
+		c.injectAndRecover(nodeLoss)
 	}
 	stopWorkload()
 	if s.plan.deletionPolicy != "" && !losesNode { // a deletion needs all nodes

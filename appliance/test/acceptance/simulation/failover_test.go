@@ -1,0 +1,121 @@
+package simulation
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
+	"forebay/raftstate/failover"
+)
+
+// This file has the failovers that lose commits, and what the swarm's rules make of them.
+
+var (
+	failoverFault = fault{"fail over to a lagging standby", func(c *testCluster, _ uint16) {
+		c.failOver(func() {})
+		time.Sleep(failover.Target) // at first, the nodes still report the database as up
+	}}
+
+	failoverWithLostDiskFault = fault{"lose a disk and fail over", func(c *testCluster, n uint16) {
+		defer c.expectOutage()()
+		c.failOver(func() {
+			c.killAndEraseDisk(n)
+			c.sleepUnlessFailuresCoincide()
+		})
+		c.StartWithoutWaiting(n)
+		time.Sleep(2 * failover.Target) // the follower waits for the node, which seems to be back
+	}}
+
+	// lostZoneFault is like lostNodeFault, but the node takes the primary with it.
+	lostZoneFault = fault{"lose a node that never returns, and fail over", func(c *testCluster, n uint16) {
+		c.failOver(func() {
+			c.loseNodeForGood(n)
+			c.sleepUnlessFailuresCoincide()
+		})
+		time.Sleep(failover.Target)
+	}}
+)
+
+// sleepUnlessFailuresCoincide returns at once half of the time. Otherwise the lost node's follower
+// may have the time to take over.
+func (c *testCluster) sleepUnlessFailuresCoincide() {
+	if chance(c.random, 0.5) {
+		c.sleepRandomDuration(0, failover.Target)
+	}
+}
+
+// failOver promotes a standby that lacks the last few seconds of commits. It calls beforehand just
+// before that, and returns the old primary, which is stopped.
+func (c *testCluster) failOver(beforehand func()) (oldPrimary *pgtest.Postgres) {
+	// The failover will lose the commits made from now on. A delivery's outcome is committed
+	// shortly after the delivery, so the outcome of a delivery that has just happened can be lost
+	// too. The recorded failover period therefore starts one second in the past.
+	start := time.Now().Add(-time.Second)
+	standby := c.postgres.StartStandby()
+	c.postgres.DetachStandby(standby)
+	c.sleepRandomDuration(2*time.Second, 10*time.Second)
+	if !pollUntil(func() bool { return len(c.readRows(c.postgres)) > len(c.readRows(standby)) }) {
+		c.t.Errorf("seed %d: the standby does not lag", c.seed)
+	}
+
+	beforehand()
+	c.postgres.FailOver(standby)
+	c.recorder.update(func(h *runHistory) {
+		h.failovers = append(h.failovers, period{start, time.Now().Add(time.Millisecond)})
+	})
+	c.awaitStored()
+	return standby
+}
+
+var threeNodesWithFailovers = deployment{
+	name: "failover", nodeIDs: allNodes,
+	faults: []fault{failoverFault, failoverWithLostDiskFault}, minFaultCount: 1, nodeLoss: lostZoneFault,
+	command: "make test PKG=" + thisPackage + " RUN=TestSwarmWithFailovers",
+}
+
+func TestSwarmWithFailovers(t *testing.T) {
+	testenv.SkipIfShort(t)
+	newCoverage(t).runSwarms(t, threeNodesWithFailovers, seedRange(1, 4))
+}
+
+// rulesDespiteLostCommits names the rules that also hold for a message of which a failover may have
+// lost an outcome, a report or a cancellation. All rules hold for later messages.
+var rulesDespiteLostCommits = []string{
+	"nothing is lost", "pending messages arrive", "sent is true", "not sent is true", "send_at",
+	"nothing is sent after its TTL", "messages expire in time", "lists and lookups agree", "signatures",
+	"valid messages are accepted", "rejected messages are not sent", "accounts are separate",
+}
+
+// mayHaveLostCommits reports whether a failover may have lost something about a message that the
+// current rule depends on.
+func (c *checker) mayHaveLostCommits(m *plannedMessage) bool {
+	if m == nil || slices.Contains(rulesDespiteLostCommits, c.ruleName) {
+		return false
+	}
+	return slices.ContainsFunc(c.submissionsOf[m.submittedAs()], func(s submissionAttempt) bool {
+		return c.failovers.anyOverlaps(s.start, afterTheRun)
+	})
+}
+
+// mayHaveLostState reports whether a failover may have lost a state that Forebay has shown.
+func (c *checker) mayHaveLostState(state lookup) bool {
+	return !state.end.IsZero() && slices.ContainsFunc(c.failovers, func(p period) bool {
+		// A node that was cut off from the database may have had the state, or its callback, in memory.
+		return state.end.After(p.start) && state.end.Before(c.latestEffect(p))
+	})
+}
+
+// mayHaveLostKey reports whether a message that was sent has become a duplicate. A failover can lose
+// both messages with an idempotency key, and the second may then be stored again first.
+func (c *checker) mayHaveLostKey(id string) bool {
+	m := c.byID[id]
+	return m != nil && m.is("duplicate") && c.failovers.anyOverlaps(m.AcceptedAt, afterTheRun)
+}
+
+// mayBeLost reports whether a failover may have undone a change. Of the settings, only the
+// suppression lists are in the database.
+func (c *checker) mayBeLost(s setting, p period) bool {
+	return slices.Contains(suppressionSettings, s.name) && c.failovers.anyOverlaps(p.start, p.end)
+}
