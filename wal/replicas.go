@@ -241,8 +241,8 @@ type Block struct {
 // maxBlocksInMemory limits a batch of ReadBlocks whose blocks are small.
 const maxBlocksInMemory = 1000
 
-// ReadBlocks is like ReadBlock for many blocks. It reads them in order, one batch at a time. A batch
-// ends with the block at which its payloads reach maxBytes.
+// ReadBlocks is like ReadBlock for many blocks. It reads them in order, one batch at a time. A
+// batch ends with the block at which its payloads reach maxBytes.
 func (l *Log) ReadBlocks(lastIDs []message.ID, maxBytes int) iter.Seq[[]Block] {
 	return func(yield func([]Block) bool) {
 		var batch []Block

@@ -74,7 +74,9 @@ func AppendBlockRetention(dst []byte, lastID message.ID) []byte {
 	return appendReplicatedWrite(dst, key, nil)
 }
 
-func isRetentionChange(blockKey []byte) bool { return blockKey[priorityOffsetInKey]&retentionFlag != 0 }
+func isRetentionChange(blockKey []byte) bool {
+	return blockKey[priorityOffsetInKey]&retentionFlag != 0
+}
 
 // CompleteReplicas is Complete for replicas of other nodes' blocks: the caller has stored all of
 // their messages. A block is identified by the ID of its last message.
@@ -93,7 +95,9 @@ func (l *Log) deleteBlockOp(lastID message.ID) op {
 	return op{kind: opPutOrDeleteKey, badgerKey: l.localBlockKey(lastID)}
 }
 
-func (l *Log) commitForEachBlock(ctx context.Context, blocks []message.ID, opFor func(message.ID) op) error {
+func (l *Log) commitForEachBlock(
+	ctx context.Context, blocks []message.ID, opFor func(message.ID) op,
+) error {
 	if len(blocks) == 0 {
 		return nil
 	}

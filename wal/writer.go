@@ -296,8 +296,8 @@ func (w *writer) applyMarkDrained(b *batch, o *op) {
 }
 
 // deleteOrRetainBlock deletes a block whose messages have all been drained to the store. If
-// Config.RetainCompleted is set, the block stays on disk instead. The WAL follower is told to do the
-// same with its replica.
+// Config.RetainCompleted is set, the block stays on disk instead. The WAL follower is told to do
+// the same with its replica.
 func (w *writer) deleteOrRetainBlock(b *batch, blk *block) {
 	w.log.clientRefs.remove(blk)
 	if w.log.cfg.RetainCompleted {

@@ -152,7 +152,7 @@ func TestBackupFailureWithoutScheduleExpires(t *testing.T) {
 		if got := h.Status(); len(got.Failure) != maxFailureBytes-1 || len(h.BackupTimes()) != 1 {
 			t.Errorf("got %+v and the backups %v, want a short failure and one backup", got, h.BackupTimes())
 		}
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		if got := h.Status(); !got.FailedAt.IsZero() {
 			t.Errorf("after 36 hours, got %+v", got)
 		}

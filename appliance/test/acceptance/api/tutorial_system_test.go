@@ -112,7 +112,8 @@ func TestReadmeExampleWorks(t *testing.T) {
 	page, err := os.ReadFile("../../../../README.md")
 	must(t, "read the README", err)
 	blocks := regexp.MustCompile("(?s)```\\w*\n(.*?)```").FindAllStringSubmatch(string(page), -1)
-	if len(blocks) != 3 || !regexp.MustCompile(`^make run .*\nmake test .*\nmake install .*\n$`).MatchString(blocks[0][1]) {
+	makeCommands := regexp.MustCompile(`^make run .*\nmake test .*\nmake install .*\n$`)
+	if len(blocks) != 3 || !makeCommands.MatchString(blocks[0][1]) {
 		t.Fatalf("got the blocks %q, want three make commands, two requests and their output", blocks)
 	}
 	address := freeport.Address(t)
