@@ -2,6 +2,7 @@ package wal
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	"github.com/dgraph-io/badger/v4"
@@ -98,15 +99,17 @@ func (l *Log) deleteBlockOp(lastID message.ID) op {
 func (l *Log) commitForEachBlock(
 	ctx context.Context, blocks []message.ID, opFor func(message.ID) op,
 ) error {
-	if len(blocks) == 0 {
-		return nil
+	const maxOpsInMemory = 10_000
+	for chunk := range slices.Chunk(blocks, maxOpsInMemory) {
+		ops := make([]op, len(chunk))
+		for i, lastID := range chunk {
+			ops[i] = opFor(lastID)
+		}
+		if err := l.queue.commitOps(ctx, ops...); err != nil {
+			return err
+		}
 	}
-
-	ops := make([]op, len(blocks))
-	for i, lastID := range blocks {
-		ops[i] = opFor(lastID)
-	}
-	return l.queue.commitOps(ctx, ops...)
+	return nil
 }
 
 // retainReplica marks a replica as retained, if this WAL has it.

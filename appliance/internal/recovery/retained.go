@@ -25,6 +25,9 @@ const (
 	// maxRetainerBackoff caps the pause after failed checks, which doubles each time.
 	maxRetainerBackoff = time.Minute
 	idsPerLookup       = 5000
+	// maxRetainedBlocks bounds the memory of a node that cannot check its blocks, because it stores
+	// only through other nodes. A minute of traffic has far fewer.
+	maxRetainedBlocks = 1 << 20
 	// ownerRepairTimeout is how long a reachable node may make no progress with its lost messages
 	// before its WAL follower stores them. The owner goes first, because it remembers which of them
 	// it has sent.
@@ -68,7 +71,7 @@ type Retainer struct {
 	serverID string // see sink.Health.ServerID
 	// lastEarlierBlock has each node's newest block at the time when serverID was first seen.
 	lastEarlierBlock map[uint16]message.ID
-	unconfirmed      []message.ID      // retained blocks that the server may lack
+	unconfirmed      []message.ID      // blocks that the server may lack
 	confirmed        []confirmedBlocks // all other retained blocks, oldest first
 	// leftToOwners is the number of lost messages that the last check has left to other nodes. It
 	// has not changed since leftToOwnersSince.
@@ -91,6 +94,7 @@ func (d *DataDir) NewRetainer(cfg RetainerConfig) *Retainer {
 		cfg: cfg, node: d.cfg.NodeID, wal: d.wal, logger: d.logger,
 		embeddedStoreLastSeq: d.embeddedStoreLastSeq,
 		lostCommits:          lostCommits{fencer: cfg.Fencer},
+		unconfirmed:          d.wal.TakeCompletedBlockIDs(),
 	}
 }
 
@@ -105,7 +109,8 @@ func (r *Retainer) hasChecked(serverID string) bool {
 	return checked != nil && *checked == serverID
 }
 
-// checkAgain makes the Retainer act as if the server had changed.
+// checkAgain makes the Retainer act as if the server had changed. It then also checks this node's
+// partly drained blocks, which a message that the database rejects can keep from being retained.
 func (r *Retainer) checkAgain() { r.mustCheckAgain.Store(true) }
 
 // Run deletes retained blocks and stores lost messages again until ctx is canceled.
@@ -121,8 +126,9 @@ func (r *Retainer) Run(ctx context.Context) error {
 func (r *Retainer) runOnce(ctx context.Context) error {
 	health := r.cfg.Database.Health()
 	isUp := health.Up && !health.Importing
-	if isUp && (r.mustCheckAgain.Swap(false) || health.ServerID != r.serverID) {
-		if err := r.suspectAllBlocks(health.ServerID); err != nil {
+	mustCheckAgain := isUp && r.mustCheckAgain.Swap(false)
+	if mustCheckAgain || (isUp && health.ServerID != r.serverID) {
+		if err := r.suspectAllBlocks(health.ServerID, mustCheckAgain); err != nil {
 			return err
 		}
 	}
@@ -136,7 +142,7 @@ func (r *Retainer) runOnce(ctx context.Context) error {
 
 	switch {
 	// While nothing is stored, the space would soon be used up again, and a failover is likely.
-	case r.isLowOnDisk() && (health.Up || hasNewBlocks):
+	case r.isLowOnSpace() && (health.Up || hasNewBlocks):
 		return errors.Join(err, r.deleteToFreeSpace(ctx, isUp))
 	case isUp:
 		return errors.Join(err, r.deleteExpired(ctx))
@@ -145,7 +151,7 @@ func (r *Retainer) runOnce(ctx context.Context) error {
 }
 
 // suspectAllBlocks forgets which blocks the database has.
-func (r *Retainer) suspectAllBlocks(serverID string) error {
+func (r *Retainer) suspectAllBlocks(serverID string, includeBacklog bool) error {
 	blocksByNode, err := r.wal.ListBlockIDsByNode()
 	if err != nil {
 		return fmt.Errorf("list WAL blocks: %w", err)
@@ -157,6 +163,9 @@ func (r *Retainer) suspectAllBlocks(serverID string) error {
 
 	for _, c := range r.confirmed {
 		r.unconfirmed = append(r.unconfirmed, c.lastIDs...)
+	}
+	if includeBacklog {
+		r.unconfirmed = append(r.unconfirmed, slices.DeleteFunc(blocksByNode[r.node], r.wal.IsRetained)...)
 	}
 	r.serverID, r.confirmed = serverID, nil
 	r.leftToOwners, r.backoff, r.nextCheckAt = 0, 0, time.Time{}
@@ -180,7 +189,10 @@ func (r *Retainer) takeNewBlocks() bool {
 	return len(blocks) > 0
 }
 
+// confirm starts the retention of blocks. It drops those that the WAL does not retain: they are gone,
+// or takeNewBlocks will get them later.
 func (r *Retainer) confirm(blocks []message.ID) {
+	blocks = slices.DeleteFunc(blocks, func(id message.ID) bool { return !r.wal.IsRetained(id) })
 	if len(blocks) > 0 {
 		r.confirmed = append(r.confirmed, confirmedBlocks{blocks, time.Now(), r.cfg.Fencer.State().Epoch})
 	}
@@ -193,6 +205,7 @@ func (r *Retainer) checkUnconfirmed(ctx context.Context) (errs error) {
 	slices.SortFunc(blocks, func(a, b message.ID) int {
 		return cmp.Or(cmp.Compare(a.Priority(), b.Priority()), a.Compare(b))
 	})
+	blocks = slices.Compact(blocks)
 
 	r.unconfirmed = nil
 	leftToOwners := 0
@@ -269,8 +282,9 @@ func (r *Retainer) findLost(ctx context.Context, batch []wal.Block) (isLost map[
 	var ids []message.ID
 	for _, b := range batch {
 		for _, e := range b.Entries {
-			wasEmbedded := e.ID.Node() == r.node && e.Seq <= r.embeddedStoreLastSeq
-			if !wasEmbedded && !e.ID.Time().Before(cutoff) {
+			wasNeverStored := e.ID.Node() == r.node &&
+				(e.Seq <= r.embeddedStoreLastSeq || r.wal.ContainsSequence(e.Seq))
+			if !wasNeverStored && !e.ID.Time().Before(cutoff) {
 				isLost[e.ID], ids = true, append(ids, e.ID)
 			}
 		}
@@ -308,9 +322,15 @@ func (r *Retainer) deleteExpired(ctx context.Context) error {
 	return r.deleteOldest(ctx, count)
 }
 
-func (r *Retainer) isLowOnDisk() bool {
+func (r *Retainer) isLowOnSpace() bool {
+	count := len(r.unconfirmed)
+	for _, c := range r.confirmed {
+		count += len(c.lastIDs)
+	}
+
 	stats := r.wal.Stats()
-	return stats.DiskFull || stats.CountedBytes > int64(r.wal.Limits().MaxDiskBytes)/2
+	isLowOnDisk := stats.DiskFull || stats.CountedBytes > int64(r.wal.Limits().MaxDiskBytes)/2
+	return isLowOnDisk || count > maxRetainedBlocks
 }
 
 // deleteToFreeSpace ends the retention of all blocks, except those that are being checked.

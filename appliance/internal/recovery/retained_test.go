@@ -3,7 +3,9 @@ package recovery
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"sync"
 	"testing"
@@ -20,6 +22,7 @@ import (
 // the replicas of node 2.
 type retainerFixture struct {
 	t           *testing.T
+	dir         string
 	local, peer *wal.Log
 	retainer    *Retainer
 
@@ -33,22 +36,35 @@ type retainerFixture struct {
 }
 
 func newRetainerFixture(t *testing.T) *retainerFixture {
-	f := &retainerFixture{t: t, health: sink.Health{Up: true, ServerID: "a"}, stored: map[message.ID]bool{}}
+	f := &retainerFixture{
+		t: t, dir: t.TempDir(), health: sink.Health{Up: true, ServerID: "a"}, stored: map[message.ID]bool{},
+	}
 	f.local = f.openWAL(1, nil)
 	f.peer = f.openWAL(2, func(changes []byte, _ message.SeqPosition) time.Duration {
 		f.update(func() { f.unsentChanges = append(f.unsentChanges, changes...) })
 		return 0
 	})
 
-	dataDir := &DataDir{dataDirInventory: &dataDirInventory{}, wal: f.local}
-	dataDir.cfg.NodeID, dataDir.logger = 1, slog.New(slog.DiscardHandler)
-	f.retainer = dataDir.NewRetainer(RetainerConfig{Database: f, Drain: f, Fencer: f, IsReachable: f.isReachable})
+	f.startRetainer()
 	f.pass(time.Second)
 	return f
 }
 
+func (f *retainerFixture) startRetainer() {
+	dataDir := &DataDir{dataDirInventory: &dataDirInventory{}, wal: f.local}
+	dataDir.cfg.NodeID, dataDir.logger = 1, slog.New(slog.DiscardHandler)
+	f.retainer = dataDir.NewRetainer(RetainerConfig{Database: f, Drain: f, Fencer: f, IsReachable: f.isReachable})
+}
+
+func (f *retainerFixture) restart() {
+	requireNoError(f.t, f.local.Close())
+	f.local = f.openWAL(1, nil)
+	f.startRetainer()
+}
+
 func (f *retainerFixture) openWAL(node uint16, replicate func([]byte, message.SeqPosition) time.Duration) *wal.Log {
 	cfg := testWALConfig(f.t)
+	cfg.Dir = filepath.Join(f.dir, fmt.Sprint(node))
 	cfg.Node, cfg.RetainCompleted, cfg.Replicate = node, true, replicate
 	log, err := wal.Open(cfg)
 	requireNoError(f.t, err)
@@ -224,6 +240,7 @@ func TestMessagePastDatabaseRetentionIsNoLoss(t *testing.T) {
 func TestLowDiskEndsRetentionExceptDuringOutage(t *testing.T) {
 	forOwnBlockAndReplica(t, func(t *testing.T, f *retainerFixture, id message.ID) {
 		f.health.Up = false
+		f.restart()
 		f.local.Configure(wal.Limits{MinFreeDiskBytes: 1 << 60})
 		f.pass(time.Minute)
 		if !f.local.IsFull() {
@@ -265,5 +282,27 @@ func TestReplicaIsCheckedIfNewsOfItsInsertFollowsTheFailover(t *testing.T) {
 		f.replicate()
 		f.isPeerDown = true
 		f.checkBecomesTrueAfter(retainerInterval, "the message is stored", func() bool { return f.stored[id] })
+	})
+}
+
+// A message that the store rejects keeps its block from being retained.
+func TestLostMessageOfPartlyDrainedBlockIsStoredAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newRetainerFixture(t)
+		m := message.Message{Account: "a", Channel: message.ChannelArchive, Body: "b"}
+		receipts := make([]message.Receipt, 2)
+		requireNoError(t, f.local.AppendBatch(t.Context(), []*message.Message{new(m), new(m)}, receipts))
+		drained, rejected := receipts[0].ID, receipts[1].ID
+		f.drain(f.local)
+		f.failOver(drained)
+
+		f.retainer.checkAgain() // as the verification does that follows a failover
+		f.pass(10 * time.Minute)
+		if !f.stored[drained] || f.stored[rejected] {
+			t.Errorf("the store has %v, want only %s", f.stored, drained)
+		}
+		if _, err := f.local.LookupMessage(rejected); err != nil {
+			t.Errorf("look up the rejected message: %v", err)
+		}
 	})
 }
