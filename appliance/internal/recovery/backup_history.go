@@ -28,9 +28,8 @@ type backupRecord struct {
 	Manifest backupManifest `json:",embed"`
 	// IsUnsaved means that the client has failed to save the backup.
 	IsUnsaved bool `json:"unsaved,omitzero"`
-	// IsWithoutTimer means that the package's timer was not enabled, so something else has started
-	// the backup.
-	IsWithoutTimer bool `json:"without_timer,omitzero"`
+	// IsByTimer means that the package's timer was enabled, and so has presumably started the backup.
+	IsByTimer bool `json:"by_timer,omitzero"`
 
 	FailedAt time.Time `json:"failed_at,omitzero"`
 	Failure  string    `json:"failure,omitzero"`
@@ -85,13 +84,17 @@ func (h *BackupHistory) Status() BackupStatus {
 	return h.schedule.Load().status(time.Now(), h.timerEnabledAt(), h.dirCreatedAt)
 }
 
-// timerEnabledAt returns the zero time if the timer is not enabled.
+// timerEnabledAt returns the zero time if the timer is not enabled. So it does if `systemctl edit` has
+// changed the timer, whose schedule must then be inferred like any other.
 func (h *BackupHistory) timerEnabledAt() time.Time {
 	if h.TimerLink == "" {
 		return time.Time{}
 	}
+
+	dropInDir := filepath.Join(h.TimerLink, "..", "..", filepath.Base(h.TimerLink)+".d")
+	_, dropInErr := os.Stat(dropInDir)
 	info, err := os.Lstat(h.TimerLink)
-	if err != nil {
+	if err != nil || dropInErr == nil {
 		return time.Time{}
 	}
 	return info.ModTime()
@@ -123,7 +126,7 @@ func (h *BackupHistory) recordSent(m backupManifest) {
 	defer h.mu.Unlock()
 	// The client's report of a failure can overtake the end of its backup.
 	h.records = append(h.records, backupRecord{Manifest: m,
-		IsUnsaved: m.StartedAt.Equal(h.unsavedStart), IsWithoutTimer: h.timerEnabledAt().IsZero()})
+		IsUnsaved: m.StartedAt.Equal(h.unsavedStart), IsByTimer: !h.timerEnabledAt().IsZero()})
 	h.save()
 }
 

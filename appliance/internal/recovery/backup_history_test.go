@@ -173,3 +173,36 @@ func TestBareManifestsAreListedButImplyNoSchedule(t *testing.T) {
 		t.Errorf("got the backups %v, want %d", got, len(manifests))
 	}
 }
+
+// A record without the field by_timer may be cron's, whose backups must not stop unnoticed.
+func TestBackupsOfUnknownOriginCountAsScheduled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var manifests []backupManifest
+		for range 3 {
+			time.Sleep(day)
+			manifests = append(manifests, backupManifest{StartedAt: time.Now(), CreatedAt: time.Now()})
+		}
+
+		dir := t.TempDir()
+		requireNoError(t, disk.WriteChecksummedJSON(filepath.Join(dir, backupListFile), manifests))
+		checkOverdueIn(t, loadBackupHistory(dir), 36*time.Hour)
+	})
+}
+
+func TestChangedTimerIsNotTakenForDaily(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		units := t.TempDir()
+		h := loadBackupHistory(t.TempDir())
+		h.TimerLink = filepath.Join(units, "timers.target.wants", "forebay-backup.timer")
+		for _, dir := range []string{h.TimerLink, filepath.Join(units, "forebay-backup.timer.d")} {
+			requireNoError(t, os.MkdirAll(dir, 0o700))
+		}
+
+		for range 3 {
+			checkOverdueIn(t, h, 0)
+			time.Sleep(week)
+			sendBackup(h)
+		}
+		checkOverdueIn(t, h, week+backupGracePeriod)
+	})
+}

@@ -49,7 +49,7 @@ func inferBackupSchedule(records []backupRecord) *backupSchedule {
 		case r.isSaved():
 			s.failure, s.lastSavedAt = backupRecord{}, r.Manifest.CreatedAt
 			savedAt = append(savedAt, r.Manifest.CreatedAt)
-			if r.IsWithoutTimer {
+			if !r.IsByTimer {
 				startsWithoutTimer = append(startsWithoutTimer, r.Manifest.StartedAt)
 			}
 		}
