@@ -38,15 +38,21 @@ func TestVerificationDetectsLostMessages(t *testing.T) {
 				appliancetest.EventuallyWithSlowPolling(t, failover.Target,
 					"the messages are stored again at once", allStored)
 
-				// A node that has just started knows of no failover, and repairs with its second verification.
 				must(t, "stop", n.Stop())
 				w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
 				n = appliancetest.StartWithConfig(t, n.StartupConfig())
-				appliancetest.Eventually(t, time.Minute, "verification finds the messages in the WAL", func() bool {
-					s, err := n.Admin.Status(t.Context())
-					return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
-				})
-				appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages are stored again", allStored)
+				appliancetest.EventuallyWithSlowPolling(t, failover.Target,
+					"a starting node stores the messages again", allStored)
+
+				// Only a verification notices a loss on a server that keeps running.
+				time.Sleep(2 * failover.HeartbeatInterval) // until the automatic one has ended
+				w.PG.ExecSQL("DELETE FROM messages WHERE seq <= 20")
+				result, err := n.Admin.Verify(t.Context(), time.Time{})
+				if err != nil || result.RecoverableFromWAL != 20 || result.MissingCount != 0 {
+					t.Errorf("verify: got %+v, %v; want 20 messages in the WAL", result, err)
+				}
+				appliancetest.EventuallyWithSlowPolling(t, failover.Target,
+					"the verification has the messages stored again", allStored)
 				appliancetest.CheckNoMessagesMissing(t, n.Admin)
 				if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
 					t.Errorf("last successful verification: got %v, %v; want just now", s.WAL.VerifiedAt, err)
@@ -93,6 +99,7 @@ func TestVerificationSkipsHistoryUntilDatabaseRestarts(t *testing.T) {
 			return absent
 		}
 		submit()
+		time.Sleep(2 * time.Minute) // until the WAL no longer retains the message
 		restart(func() { time.Sleep(time.Hour) })
 		submit()
 		restart(func() {})
