@@ -19,6 +19,7 @@ import (
 
 // checkRoutineOperations runs the manual's procedures for a healthy node.
 func checkRoutineOperations(m *machine) {
+	m.mustRun("forebay plan list | grep -w CHANNELS")
 	m.follow("getting-started", "Send a message", "acme", "readers")
 	m.follow("deployment", "Installing a single node", "apt install", "apt install -y", "fb_live_…",
 		m.mustRun("cat /root/first.key"))

@@ -209,14 +209,25 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	p.waitForOutput("status", "health  ")
 	acceptance.RunVerifyCommand(t, p.Process)
 
-	// Simulate a database that comes back from the outage without its last ten messages.
-	pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq > 70")
+	// Simulate a database that comes back from the outage without its last ten messages. A lock keeps
+	// the node from storing them again until verify has reported them.
+	lockHolder, err := pgtest.Connect(t.Context(), t, pg.URL())
+	must(t, "connect to the database", err)
+	_, err = lockHolder.Exec(t.Context(), `SELECT pg_advisory_lock(7);
+		CREATE FUNCTION await_lock() RETURNS trigger LANGUAGE plpgsql
+			AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NULL; END';
+		CREATE TRIGGER await_lock BEFORE INSERT ON messages EXECUTE FUNCTION await_lock()`)
+	must(t, "hold back inserts", err)
 	pg.ExecSQL("DELETE FROM messages WHERE seq > 70")
 	if out := strings.Join(strings.Fields(p.mustRun("verify")), " "); !strings.Contains(out, "in wal 10") ||
 		!strings.Contains(out, "missing 0") {
 		t.Errorf("verify: want 10 messages in the WAL and none missing, got:\n%s", out)
 	}
-	pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
+	must(t, "release the lock", lockHolder.Close(t.Context()))
+	appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the messages are stored again", func() bool {
+		return len(appliancetest.PostgresRows(t, pg.URL())) == 80
+	})
+
 	p.mustRun("drain --wait")
 	p.mustRun("restore --component wal --empty")
 	lostSeqs := []uint64{31, 32, 33, 34, 35, 36, 37, 38, 39, 40}
