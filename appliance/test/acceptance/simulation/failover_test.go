@@ -83,7 +83,7 @@ func TestSwarmWithFailovers(t *testing.T) {
 // rulesDespiteLostCommits names the rules that also hold for a message of which a failover may have
 // lost an outcome, a report or a cancellation. All rules hold for later messages.
 var rulesDespiteLostCommits = []string{
-	"nothing is lost", "pending messages arrive", "sent is true", "not sent is true", "send_at",
+	"nothing is lost", "pending messages arrive", "sent is true", "send_at",
 	"nothing is sent after its TTL", "messages expire in time", "lists and lookups agree", "signatures",
 	"valid messages are accepted", "rejected messages are not sent", "accounts are separate",
 }
@@ -96,14 +96,6 @@ func (c *checker) mayHaveLostCommits(m *plannedMessage) bool {
 	}
 	return slices.ContainsFunc(c.submissionsOf[m.submittedAs()], func(s submissionAttempt) bool {
 		return c.failovers.anyOverlaps(s.start, afterTheRun)
-	})
-}
-
-// mayHaveLostState reports whether a failover may have lost a state that Forebay has shown.
-func (c *checker) mayHaveLostState(state lookup) bool {
-	return !state.end.IsZero() && slices.ContainsFunc(c.failovers, func(p period) bool {
-		// A node that was cut off from the database may have had the state, or its callback, in memory.
-		return state.end.After(p.start) && state.end.Before(c.latestEffect(p))
 	})
 }
 

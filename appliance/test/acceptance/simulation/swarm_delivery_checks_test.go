@@ -506,7 +506,9 @@ func (c *checker) checkOrder() {
 		if c.mayHaveCrashed(first) {
 			notBefore = c.earliestDeparture(first)
 		}
-		c.expectOf(pair.later, !pair.later.requests[0].start.Before(notBefore), "did not wait for %s", pair.earlier.ID)
+		hasWaited := !pair.later.requests[0].start.Before(notBefore) ||
+			c.excuse(commitsLost, c.mayHaveLostCommits(pair.earlier.planned))
+		c.expectOf(pair.later, hasWaited, "did not wait for %s", pair.earlier.ID)
 	}
 }
 

@@ -120,8 +120,7 @@ func (c *checker) checkMaybeSent() {
 			// A provider that reports a failure says that it has not sent the message after all.
 			sentCount := len(filter(m.requests, vendorRequest.wentOut))
 			failureCount := len(m.reportsOf(reportFailed, reportOptedOut, reportTemporary))
-			holds := sentCount <= failureCount || c.excuse(suppressedInFlight, m.hasRestoredRecipient()) ||
-				c.excuse(commitsLost, c.mayHaveLostState(state))
+			holds := sentCount <= failureCount || c.excuse(suppressedInFlight, m.hasRestoredRecipient())
 			c.expectOf(m, holds, "is %s without maybe_sent, but went out", state.Status)
 		}
 	}
