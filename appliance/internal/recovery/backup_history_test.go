@@ -159,21 +159,6 @@ func TestBackupFailureWithoutScheduleExpires(t *testing.T) {
 	})
 }
 
-// A bare manifest may be that of a timer which has been disabled since.
-func TestBareManifestsAreListedButImplyNoSchedule(t *testing.T) {
-	dir, now := t.TempDir(), time.Now().UTC()
-	var manifests []backupManifest
-	for i := range time.Duration(5) {
-		manifests = append(manifests, backupManifest{StartedAt: now.Add(i * day), CreatedAt: now.Add(i * day)})
-	}
-	requireNoError(t, disk.WriteChecksummedJSON(filepath.Join(dir, backupListFile), manifests))
-	h := loadBackupHistory(dir)
-	checkOverdueIn(t, h, 0)
-	if got := h.BackupTimes(); len(got) != len(manifests) {
-		t.Errorf("got the backups %v, want %d", got, len(manifests))
-	}
-}
-
 // A record without the field by_timer may be cron's, whose backups must not stop unnoticed.
 func TestBackupsOfUnknownOriginCountAsScheduled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -185,7 +170,11 @@ func TestBackupsOfUnknownOriginCountAsScheduled(t *testing.T) {
 
 		dir := t.TempDir()
 		requireNoError(t, disk.WriteChecksummedJSON(filepath.Join(dir, backupListFile), manifests))
-		checkOverdueIn(t, loadBackupHistory(dir), 36*time.Hour)
+		h := loadBackupHistory(dir)
+		checkOverdueIn(t, h, 36*time.Hour)
+		if got := h.BackupTimes(); len(got) != len(manifests) {
+			t.Errorf("got the backups %v, want %d", got, len(manifests))
+		}
 	})
 }
 
