@@ -35,6 +35,7 @@ func TestOnlyAdminRoleReadsContent(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID = true, echo.URL, "1"
 			w.AccessTokenFile, w.AccessToken = tokenFile, "hunter2"
+			w.AppSecretFile = tokenFile
 		})
 		n.AddEndpoint(echo.URL)
 		for _, fields := range []map[string]any{

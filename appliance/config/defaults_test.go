@@ -66,7 +66,7 @@ func TestNewPlanHasDocumentedDefaults(t *testing.T) {
 func TestNamedProviderHasDefaultsOfItsChannel(t *testing.T) {
 	for channel, required := range map[string]string{
 		"email":    "host: relay.example.org, from: a@example.org",
-		"whatsapp": "phone_number_id: 1, access_token_file: /token",
+		"whatsapp": "phone_number_id: 1, access_token_file: /token, app_secret_file: /app",
 	} {
 		section := mustLoadText(t, fmt.Sprintf("channels: {%s: {%s}}", channel, required))
 		want := settingsBelow(section, "channels."+channel+".")

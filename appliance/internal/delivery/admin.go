@@ -347,7 +347,7 @@ func (a Admin) TestProvider(
 			return resp, err
 		}
 	}
-	status, err := reports.status(delivery.Record.Channel, awaitsReport)
+	status, err := reports.status(delivery.Record.Channel)
 	if err != nil {
 		return resp, err
 	}

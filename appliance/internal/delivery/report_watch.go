@@ -118,7 +118,7 @@ func (a Admin) awaitTestReports(req *admin.Request, id message.ID) (testReports,
 //
 // WhatsApp accepts free text for anyone, and reports only later that the 24-hour window is closed.
 // Its sample template hello_world is no alternative, because only Meta's test numbers may send it.
-func (r *testReports) status(channel message.Channel, wereAwaited bool) (message.Status, error) {
+func (r *testReports) status(channel message.Channel) (message.Status, error) {
 	notDelivered := func(format string, args ...any) (message.Status, error) {
 		return 0, problem.New(problem.Invalid, "the provider accepted the access token and the "+
 			"request, but "+fmt.Sprintf(format, args...))
@@ -132,9 +132,6 @@ func (r *testReports) status(channel message.Channel, wereAwaited bool) (message
 		return notDelivered("then reported %s", r.Failure)
 	case channel != message.ChannelWhatsApp:
 		return message.Sent, nil
-	case !wereAwaited:
-		return notDelivered("delivery is unconfirmed, because its reports need app_secret_file; %s",
-			windowHint)
 	case r.Sent:
 		return notDelivered("reported no delivery within %v; the phone may be offline",
 			testReportTimeout)

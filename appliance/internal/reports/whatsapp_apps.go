@@ -63,7 +63,7 @@ func (app *whatsAppApp) receiverOf(number string, cfg *Config) (r replyReceiver,
 type whatsAppApps struct {
 	bySecret map[message.Secret]*whatsAppApp
 	byNumber map[string]*whatsAppApp // any one of the apps that have the phone number ID
-	// sendersByNumber names all providers that have a phone number ID, with or without an app.
+	// sendersByNumber names all providers that have a phone number ID, whatever their app.
 	sendersByNumber map[string][]string
 }
 

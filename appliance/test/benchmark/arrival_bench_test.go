@@ -392,6 +392,7 @@ func (r *streamRun) startRemoteHosts(
 				"body": `{"to": {{json .To}}, "text": {{json .Body}}}`}
 		case "whatsapp":
 			providers[name] = map[string]any{"channel": "whatsapp", "access_token_file": tokenFile,
+				"app_secret_file": tokenFile,
 				"base_url":        r.service.startHTTPSHost(b, ca),
 				"phone_number_id": fmt.Sprint(1000 + i)}
 		case "email":

@@ -26,8 +26,9 @@ func TestAllowedCountriesApplyOnEveryPath(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
 	for channel, settings := range map[string]string{
-		"http":     "preset: twilio, url: %q, token_file: %q, allow_cidrs: [127.0.0.1/32], username: u, from: f",
-		"whatsapp": "channel: whatsapp, base_url: %q, access_token_file: %q, phone_number_id: '1'",
+		"http": "preset: twilio, url: %q, token_file: %q, allow_cidrs: [127.0.0.1/32], username: u, from: f",
+		"whatsapp": "channel: whatsapp, base_url: %q, access_token_file: %q, app_secret_file: %[2]q, " +
+			"phone_number_id: '1'",
 	} {
 		t.Run(channel, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) { testAllowedCountries(t, channel, settings) })

@@ -48,6 +48,7 @@ func TestEmailAndWhatsAppDeliverDespiteFaults(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(),
 				fakes.WhatsAppNumberID, tokenFile, 10_000
+			w.AppSecretFile = tokenFile
 		})
 		var ids []string
 		for i := range messages {
@@ -236,6 +237,7 @@ func TestAllOutboundHTTPUsesProxy(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, "https://graph.example.org",
 				fakes.WhatsAppNumberID, tokenFile
+			w.AppSecretFile = tokenFile
 		})
 		n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
 		n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})

@@ -29,6 +29,7 @@ func TestNodesShareBreakerState(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, providerServer.URL,
 				fakes.WhatsAppNumberID, tokenFile, 10_000
+			w.AppSecretFile = tokenFile
 			c.CircuitBreaker = breaker.Settings{
 				FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second,
 			}
@@ -140,6 +141,7 @@ func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL,
 				fakes.WhatsAppNumberID, tokenFile, 10_000
+			w.AppSecretFile = tokenFile
 		})
 		var ids []string
 		for i := range 60 {

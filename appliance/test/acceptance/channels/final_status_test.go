@@ -333,7 +333,7 @@ func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 		must(t, "stop", n.Stop())
 		oldRecords, recentRecords := sentRecordsWithoutReport(message.MaxDeliveryReportWait+time.Minute, 4),
 			sentRecordsWithoutReport(message.MaxDeliveryReportWait-10*time.Minute, 3)
-		// The oldest message has been final all along, because its provider has no app secret.
+		// The oldest message has been final all along, because it expects no report.
 		oldRecords[0].ReportExpectation = message.ReportNotExpected
 		seedStore(t, n, append(oldRecords, recentRecords...)...)
 		alreadyFinal, oldRecords := oldRecords[0], oldRecords[1:]

@@ -101,6 +101,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL,
 				fakes.WhatsAppNumberID, tokenFile
+			w.AppSecretFile = tokenFile
 		})
 		nodes := []uint16{1, 2, 3}
 		provider.FailRequestsFromNodes(nodes...)

@@ -16,9 +16,8 @@ func TestOperatorIsWarnedOnlyIfNoNodeGetsReports(t *testing.T) {
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		f := acceptance.NewTenantFixture(t)
-		// The reports about "twin" are signed with the secret of the provider whose number it shares.
-		twin := *f.Providers["ours"]
-		twin.WhatsApp.AppSecret, twin.WhatsApp.AppSecretFile, f.Providers["twin"] = "", "", &twin
+		// A report counts for all providers that share its number.
+		f.Providers["twin"] = new(*f.Providers["ours"])
 		c := acceptance.StartNodes(t, 3, append(options, f.Configure)...)
 		operators, own := f.AddTenant(c.Nodes[1], "ann", "ours", "plain"), f.AddTenant(c.Nodes[1], "bob", "wa")
 		twins := f.AddTenant(c.Nodes[1], "cat", "twin")

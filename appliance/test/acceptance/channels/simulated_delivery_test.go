@@ -44,7 +44,7 @@ func startWithProviderForEachChannel(t *testing.T) *appliancetest.Node {
 	n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(`
 channels:
   email: {enabled: true, host: %s, port: %d, tls: none, from: noreply@example.org}
-  whatsapp: {enabled: true, phone_number_id: "1", access_token_file: %q}
+  whatsapp: {enabled: true, phone_number_id: "1", access_token_file: %q, app_secret_file: %[3]q}
 providers:
   sms: {channel: http, url: %q, allow_cidrs: [127.0.0.1/32], body: '{"text": {{json .Body}}}'}
 `, relay.Host(), relay.Port(), acceptance.NewKeyFile(t), sms.URL))

@@ -18,7 +18,6 @@ import (
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
-	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi/admin"
@@ -493,22 +492,6 @@ func TestSentIsFinalIfNoReportIsRequested(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestWhatsAppWithoutAppSecretExpectsNoReport(t *testing.T) {
-	testenv.SkipIfShort(t)
-	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		rules := fakes.NewFaultRules(t, 1).ForFirstRequests(1, fakes.FaultDropAfterAccept)
-		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, rules)
-		n := appliancetest.Start(t, append(options, acceptance.WithWhatsApp(t, meta),
-			func(c *config.Config) { c.Channels.WhatsApp.AppSecretFile = "" })...)
-		id := n.MustSubmit(acceptance.WhatsAppSubmission(acceptance.PhoneNumber(0)))
-		time.Sleep(5 * time.Second) // the retry does not wait for a report either
-		wantSMS(t, n, id, "sent final")
-		if got := n.Metric(`forebay_messages_final_total{channel="whatsapp",status="sent"}`); got != 1 {
-			t.Errorf("%v messages are counted as final, want 1", got)
-		}
-	})
 }
 
 // The first provider responds with 503, although it has sent the SMS.

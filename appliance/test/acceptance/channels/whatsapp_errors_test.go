@@ -332,7 +332,8 @@ func testFatalErrorStopsChannelUntilReload(t *testing.T) {
 	n := appliancetest.StartFromFile(t,
 		appliancetest.NewConfigFile(t,
 			fmt.Sprintf(
-				"channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}}\n"+
+				"channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q, "+
+					"app_secret_file: %[3]q}}\n"+
 					"circuit_breaker: {failure_threshold: 1}\n", whatsAppServer.URL(), fakes.WhatsAppNumberID,
 				tokenFile)),
 		nil)

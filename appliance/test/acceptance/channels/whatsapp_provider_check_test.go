@@ -83,19 +83,6 @@ func TestProviderTestSeesReportThatPrecedesResponse(t *testing.T) {
 	})
 }
 
-func TestProviderTestSaysIfWhatsAppReportsCannotBeVerified(t *testing.T) {
-	testenv.SkipIfShort(t)
-	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		meta := acceptance.NewUnlimitedWhatsAppServer(t, 1, fakes.NewFaultRules(t, 1))
-		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta),
-			func(c *config.Config) { c.Channels.WhatsApp.AppSecretFile = "" })
-		_, err := n.Admin.TestProvider(t.Context(), "whatsapp", acceptance.PhoneNumber(0))
-		if err == nil || !strings.Contains(err.Error(), "app_secret_file") || meta.LastBody() == nil {
-			t.Errorf("got %v after the request %s", err, meta.LastBody())
-		}
-	})
-}
-
 func TestProviderTestWaitsForReportThatAnotherProviderVerifies(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -103,7 +90,7 @@ func TestProviderTestWaitsForReportThatAnotherProviderVerifies(t *testing.T) {
 		n := appliancetest.Start(t, acceptance.WithWhatsApp(t, meta), func(c *config.Config) {
 			second := config.Provider{Channel: "whatsapp", WhatsApp: c.Channels.WhatsApp,
 				UnknownOutcomePolicy: "retry"}
-			second.WhatsApp.AppSecretFile, second.WhatsApp.VerifyTokenFile = "", ""
+			second.WhatsApp.AppSecretFile = acceptance.NewKeyFile(t)
 			c.Providers = map[string]*config.Provider{"second": &second}
 		})
 		var posted sync.WaitGroup

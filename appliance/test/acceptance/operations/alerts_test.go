@@ -209,8 +209,8 @@ func TestAlertFiresForRejectedTokenButNotForUnreachableWebhookHost(t *testing.T)
 circuit_breaker: {failure_threshold: 2, recovery_time: 1s}
 channels:
   webhook: {allow_cidrs: [127.0.0.0/8], allow_http: true}
-  whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}
-`, r.URL, whatsApp.URL(), fakes.WhatsAppNumberID, tokenFile)
+  whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q, app_secret_file: %q}
+`, r.URL, whatsApp.URL(), fakes.WhatsAppNumberID, tokenFile, acceptance.NewKeyFile(t))
 		f := appliancetest.NewConfigFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
 		wantNotFiring(t, n.Admin, "channel_stopped")

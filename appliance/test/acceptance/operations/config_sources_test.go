@@ -103,7 +103,7 @@ func TestInvalidConfigGivesSameErrorInCheckReloadAndStartup(t *testing.T) {
 		},
 		"token of two words": {
 			fmt.Sprintf("channels:\n  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: 12, "+
-				"access_token_file: %q}\n", writeFile("two", "two words\n")),
+				"access_token_file: %q, app_secret_file: %[1]q}\n", writeFile("two", "two words\n")),
 			"forebay.yaml:4: channels.whatsapp.access_token_file: ",
 		},
 		"mismatched key": {fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert, otherKey),

@@ -49,8 +49,8 @@ func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 	for name, c := range map[string]brokenDependency{
 		"WhatsApp token": {
 			configText: fmt.Sprintf("channels: {whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, "+
-				"access_token_file: %%[1]s/secret}}\n",
-				whatsApp.URL(), fakes.WhatsAppNumberID),
+				"access_token_file: %%[1]s/secret, app_secret_file: %q}}\n",
+				whatsApp.URL(), fakes.WhatsAppNumberID, acceptance.NewKeyFile(t)),
 			wantSummary: "channels.whatsapp.access_token_file (",
 			missingFile: "secret", unsendableMessageJSON: `{"channel":"whatsapp","to":"+4915112345678","body":"text"}`},
 		"SMTP password": {

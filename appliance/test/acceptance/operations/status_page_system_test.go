@@ -293,8 +293,8 @@ func checkRollbackFromPage(
 ) {
 	t.Helper()
 	f.Write(fmt.Sprintf(configTemplate, "8KiB") +
-		fmt.Sprintf("  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: \"1\", access_token_file: %q}\n",
-			whatsAppTokenFile))
+		fmt.Sprintf("  whatsapp: {enabled: true, api_version: v23.0, phone_number_id: \"1\", access_token_file: %q, "+
+			"app_secret_file: %q}\n", whatsAppTokenFile, acceptance.NewKeyFile(t)))
 	if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 		t.Fatalf("reload: %+v", r)
 	}

@@ -129,6 +129,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 		whatsApp := &cfg.Channels.WhatsApp
 		whatsApp.Enabled, whatsApp.BaseURL, whatsApp.AccessTokenFile = true, c.receiver.providerURL, tokenFile
 		whatsApp.PhoneNumberID, whatsApp.UnknownOutcomePolicy = fakes.WhatsAppNumberID, "fail"
+		whatsApp.AppSecretFile = tokenFile
 	})
 	c.Start(allNodes...)
 

@@ -101,7 +101,6 @@ providers:
   own-sms: {TWILIO, account_settings: [username, token, from]}
   own-wa: {META, app_secret_file: "SECRET", account_settings: [phone_number_id, access_token]}
   down: {TWILIO, username: u, token_file: "SECRET", from: down, fallback: sms}
-  unreported: {META, phone_number_id: "8", access_token_file: "SECRET"}
 `)
 	kept, released := f.suppressScheduledEmails()
 	f.useWaitingMessages()
@@ -200,7 +199,7 @@ func (f *format2) useWaitingMessages() {
 func (f *format2) useNewMessages() {
 	t := f.t
 	t.Helper()
-	f.addAccount("shop", "", "mail", "sms", "wa", "down", "unreported")
+	f.addAccount("shop", "", "mail", "sms", "wa", "down")
 	m := f.waitFor(f.send("shop", "email", fields{"cc": []string{unknownAddress}}), "sent")
 	if len(m.LeftOut) != 1 || m.LeftOut[0].Address != unknownAddress {
 		t.Errorf("got %+v, want the unknown recipient left out", m)
@@ -210,10 +209,6 @@ func (f *format2) useNewMessages() {
 	f.waitFor(e, "sent")
 	if r := f.lastRequest(e); r.userID != whatsAppUserID || r.to != "" {
 		t.Errorf("Meta got %+v, want a user ID", r)
-	}
-
-	if m := f.waitFor(f.send("shop", "whatsapp", fields{"provider": "unreported"}), "sent"); !m.Final {
-		t.Errorf("a message waits for reports that cannot be verified: %+v", m)
 	}
 
 	f.forceBreakers("open", "down")
