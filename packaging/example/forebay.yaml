@@ -22,6 +22,7 @@ providers:
   sms:
     channel: sms
     preset: twilio
+    per_second: 10
     account_settings: [username, token, from]
     url: http://127.0.0.1:4100/sms
     allow_cidrs: [127.0.0.1/32]

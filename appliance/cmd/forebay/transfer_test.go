@@ -27,7 +27,8 @@ func TestAccountExportAndImportCommands(t *testing.T) {
 	}
 	keyFile := write("source.key", strings.Repeat("a", 64))
 	loaded, _, err := config.Files{Path: write("providers.yaml",
-		"providers: {sms: {preset: twilio, account_settings: [username, token, from]}}")}.LoadWithoutSecrets()
+		"providers: {sms: {preset: twilio, per_second: 1, account_settings: [username, token, from]}}",
+	)}.LoadWithoutSecrets()
 
 	if err != nil {
 		t.Fatal(err)

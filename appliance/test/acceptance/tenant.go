@@ -107,15 +107,16 @@ func NewTenantFixture(t *testing.T) *TenantFixture {
 	secretFile := filepath.Join(t.TempDir(), "secret")
 	must(t, "write a secret", os.WriteFile(secretFile, []byte(ReplySecret), 0o600))
 	c, _, err := appliancetest.NewConfigFile(t, strings.NewReplacer("SECRET", secretFile,
-		"TWILIO", "preset: twilio, allow_cidrs: [127.0.0.0/8]", "URL", sim.NewServer(t, f.Vendor).URL).
+		"TWILIO", "preset: twilio, allow_cidrs: [127.0.0.0/8]", "AMPLE", "per_second: 10000",
+		"URL", sim.NewServer(t, f.Vendor).URL).
 		Replace(`providers:
   wa: {channel: whatsapp, base_url: "URL", app_secret_file: "SECRET", account_settings: [phone_number_id, access_token]}
   ours: {channel: whatsapp, base_url: "URL", app_secret_file: "SECRET", access_token_file: "SECRET", phone_number_id: "9"}
-  sms: {TWILIO, url: "URL/sms", account_settings: [username, token, from]}
+  sms: {TWILIO, AMPLE, url: "URL/sms", account_settings: [username, token, from]}
   slow: {TWILIO, url: "URL/sms", account_settings: [username, token, from], per_second: 2}
-  bot: {TWILIO, url: "URL/bot{{.Token}}", account_settings: [username, token, from]}
-  shared: {TWILIO, url: "URL/sms", username: u, token_file: "SECRET", account_settings: [from]}
-  plain: {TWILIO, url: "URL/sms", username: u, token_file: "SECRET", from: operator}
+  bot: {TWILIO, AMPLE, url: "URL/bot{{.Token}}", account_settings: [username, token, from]}
+  shared: {TWILIO, AMPLE, url: "URL/sms", username: u, token_file: "SECRET", account_settings: [from]}
+  plain: {TWILIO, AMPLE, url: "URL/sms", username: u, token_file: "SECRET", from: operator}
 `)).Files().Load()
 	must(t, "load the providers", err)
 	f.Providers = c.Providers

@@ -24,7 +24,8 @@ import (
 func loadPreset(t *testing.T, preset string) gateway.Settings {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "forebay.yaml")
-	text := "providers: {a: {preset: " + preset + ", username: user, token_file: /token, from: '+14155552345'}}"
+	text := "providers: {a: {preset: " + preset +
+		", per_second: 1, username: user, token_file: /token, from: '+14155552345'}}"
 	if preset == "fcm" {
 		text = "providers: {a: {preset: fcm, service_account_file: /key}}"
 	}

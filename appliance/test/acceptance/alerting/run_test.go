@@ -1,6 +1,7 @@
 package alerting
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -118,7 +119,8 @@ func (r *run) prepareNode() {
 	receivers := sim.NewServer(t, http.HandlerFunc(r.serveReceivers))
 	r.receiverPort = receivers.Listener.Addr().(*net.TCPAddr).Port
 	twilio := fmt.Sprintf("preset: twilio, token_file: %q, username: u, from: f", writeSecret(t, "hunter2"))
-	main := twilio
+	const ampleRate = 10000
+	main := fmt.Sprintf("%s, per_second: %d", twilio, ampleRate)
 	if r.situation.traffic == pushTraffic {
 		key := fakes.FirebaseKeyFile(sim.NewServer(t, new(fakes.Firebase)).URL, fakes.FirebaseKeyID)
 		main = fmt.Sprintf("preset: fcm, service_account_file: %q", writeSecret(t, key))
@@ -128,7 +130,7 @@ func (r *run) prepareNode() {
 		fallback = ""
 	}
 	settings := fmt.Sprintf(settingsFormat,
-		providers.URL, twilio, fallback, r.situation.fallbackPerSecond, main)
+		providers.URL, twilio, fallback, cmp.Or(r.situation.fallbackPerSecond, ampleRate), main)
 	if r.situation.traffic == pairTraffic {
 		settings += "http: {public_url: https://forebay.test}\n"
 	}

@@ -26,7 +26,8 @@ func TestAllowedCountriesApplyOnEveryPath(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
 	for channel, settings := range map[string]string{
-		"http": "preset: twilio, url: %q, token_file: %q, allow_cidrs: [127.0.0.1/32], username: u, from: f",
+		"http": "preset: twilio, per_second: 100, url: %q, token_file: %q, " +
+			"allow_cidrs: [127.0.0.1/32], username: u, from: f",
 		"whatsapp": "channel: whatsapp, base_url: %q, access_token_file: %q, app_secret_file: %[2]q, " +
 			"phone_number_id: '1'",
 	} {

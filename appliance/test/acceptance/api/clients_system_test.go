@@ -105,7 +105,7 @@ func withClientTestPlans(c *config.Config) {
 
 // withClientTestProviders captures email, and adds the plan "sms" with the provider "sms".
 func withClientTestProviders(t *testing.T) appliancetest.Option {
-	const text = "providers: {sms: {preset: twilio, account_settings: [username, token, from]}}"
+	const text = "providers: {sms: {preset: twilio, per_second: 100, account_settings: [username, token, from]}}"
 	loaded, _, err := appliancetest.NewConfigFile(t, text).Files().Load()
 	must(t, "load the provider", err)
 	return func(c *config.Config) {

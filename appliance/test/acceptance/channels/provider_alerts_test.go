@@ -67,7 +67,7 @@ func startBreakableHTTPProvider(t *testing.T, status int, retryAfter string) bre
 	tokenFile := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
 	n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(
-		"providers: {sms: {preset: twilio, url: %q, allow_cidrs: [127.0.0.1/32], token_file: %q, "+
+		"providers: {sms: {preset: twilio, per_second: 10000, url: %q, allow_cidrs: [127.0.0.1/32], token_file: %q, "+
 			"username: u, from: f}}\n",
 		server.URL, tokenFile))
 	return breakableProvider{Node: n, name: "sms",

@@ -42,6 +42,7 @@ func startOptOutHTTPProvider(t *testing.T, preset string, status int, body strin
 	must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
 	common := fmt.Sprintf("preset: %s, allow_cidrs: [127.0.0.1/32], token_file: %q, username: u, from: f",
 		preset, tokenFile)
+	common = withTwilioRate(common)
 	n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(
 		"providers: {main: {%s, url: %q, fallback: backup}, backup: {%[1]s, url: %[3]q}}\n",
 		common, server.URL, server.URL+"/backup"))

@@ -39,7 +39,7 @@ func startWithPreset(t *testing.T, settings string, status int, body string) *no
 	must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
 	n.Node, _ = appliancetest.StartWithoutFileWatch(t, fmt.Sprintf(
 		"providers: {a: {%s, url: %q, allow_cidrs: [127.0.0.1/32], token_file: %q, username: u, from: f}}\n",
-		settings, server.URL, tokenFile))
+		withTwilioRate(settings), server.URL, tokenFile))
 	_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"a"}})
 	must(t, "give the account its provider", err)
 	return n

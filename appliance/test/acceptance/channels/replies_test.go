@@ -66,7 +66,7 @@ func newReplyFixture(t *testing.T) *replyFixture {
 	c, _, err := appliancetest.NewConfigFile(t, strings.NewReplacer("SECRET", secretFile, "SMS", sms.URL,
 		"META", sim.NewServer(t, f.graphAPI).URL).Replace(`providers:
   wa: {channel: whatsapp, base_url: "META", phone_number_id: "7", access_token_file: "SECRET", app_secret_file: "SECRET", reply_account: acme}
-  twilio: {preset: twilio, url: "SMS/twilio", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, reply_account: acme, fallback: vonage}
+  twilio: {preset: twilio, per_second: 10000, url: "SMS/twilio", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, reply_account: acme, fallback: vonage}
   vonage: {channel: sms, preset: vonage, url: "SMS/vonage", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, replies: {stop: [HALT]}}
 `)).Files().Load()
 	must(t, "load the providers", err)

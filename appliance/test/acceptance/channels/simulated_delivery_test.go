@@ -120,7 +120,7 @@ func TestTestMessageIsDeliveredOnlyIfItsProviderReports(t *testing.T) {
 		t.Run(want, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf("http: {public_url: %q}\n"+
-					"providers: {sms: {preset: twilio, token_file: %q, username: u, from: f}}\n",
+					"providers: {sms: {preset: twilio, per_second: 100, token_file: %q, username: u, from: f}}\n",
 					publicURL, acceptance.NewKeyFile(t)))
 				_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})
 				must(t, "assign the provider", err)

@@ -52,12 +52,21 @@ func newSMSVendors(t *testing.T, namesAndSettings ...string) *smsVendors {
 	for i := 0; i < len(namesAndSettings); i += 2 {
 		text += fmt.Sprintf("  %[1]s: {%[2]s, url: '%[3]s/%[1]s', allow_cidrs: [127.0.0.1/32], "+
 			"token_file: %[4]q, username: u, from: f}\n",
-			namesAndSettings[i], namesAndSettings[i+1], server.URL, tokenFile)
+			namesAndSettings[i], withTwilioRate(namesAndSettings[i+1]), server.URL, tokenFile)
 	}
 	loaded, _, err := appliancetest.NewConfigFile(t, text).Files().Load()
 	must(t, "load the providers", err)
 	v.providers = loaded.Providers
 	return v
+}
+
+// withTwilioRate gives a Twilio provider that has no rate one that no test reaches. The settings are
+// in YAML flow style.
+func withTwilioRate(settings string) string {
+	if strings.Contains(settings, "per_second") {
+		return settings
+	}
+	return strings.Replace(settings, "preset: twilio", "preset: twilio, per_second: 10000", 1)
 }
 
 func (v *smsVendors) configure(c *config.Config) {

@@ -103,7 +103,7 @@ func TestPresetsSendSameRequestsAsVendorsSDKs(t *testing.T) {
 			must(t, "write the token", os.WriteFile(tokenFile, []byte(token), 0o600))
 			n, _ := appliancetest.StartWithoutFileWatch(t, fmt.Sprintf("http: {public_url: 'https://example.org'}\n"+
 				"providers: {sms: {preset: %s, url: %q, allow_cidrs: [127.0.0.1/32], username: %s, token_file: %q, "+
-				"from: %q}}\n",
+				"from: %q, per_second: 100}}\n",
 				vendor.preset, server.URL+presetPath(t, vendor.preset), vendor.username, tokenFile, from))
 			_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})
 			must(t, "give the account its provider", err)

@@ -42,6 +42,7 @@ channels:
 providers:
   sms:
     preset: twilio
+    per_second: 100
     url: http://RECEIVER/sms
     allow_cidrs: [127.0.0.0/8]
     account_settings: [username, token, from]

@@ -126,7 +126,8 @@ func newProviderWorkload(w *workload) *providerWorkload {
 	p.placeholders = strings.NewReplacer("PORT", fmt.Sprint(p.relay.Port()),
 		"PUBLIC_URL", publicURL, "NUMBER", operatorNumber, "SECRET", secretFile,
 		"META", fmt.Sprintf("channel: whatsapp, base_url: %q", server.URL),
-		"TWILIO", fmt.Sprintf("preset: twilio, allow_cidrs: [127.0.0.0/8], url: %q", server.URL))
+		"TWILIO", fmt.Sprintf("preset: twilio, per_second: 10000, allow_cidrs: [127.0.0.0/8], url: %q",
+			server.URL))
 	p.configure("providers.yaml", `
 http: {public_url: "PUBLIC_URL"}
 delivery: {base_delay: 1s}
