@@ -23,7 +23,13 @@ func (t *Tracker) findOriginal(
 	if err != nil || !r.IsSecondID() {
 		return r, err
 	}
-	original, err := t.findRecord(ctx, r.Account, r.DuplicateOf, form)
+
+	// The store had the original before the duplicate. If it lacks it now, the original's node has
+	// nothing to add, and may be lost.
+	original, err := t.getLocalMessage(ctx, r.Account, r.DuplicateOf, envelopeOnly)
+	if !errors.Is(err, message.ErrNotFound) {
+		original, err = t.findRecord(ctx, r.Account, r.DuplicateOf, form)
+	}
 	if errors.Is(err, message.ErrNotFound) {
 		return r, nil
 	}

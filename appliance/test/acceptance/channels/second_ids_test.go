@@ -128,6 +128,32 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 	})
 }
 
+// Retention or an erasure can remove the original before the duplicate.
+func TestSecondIDOfRemovedOriginalNeedsNoOtherNode(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		f, network := newRetryFixture(t), sim.NetworkOf(t)
+		first := f.submit(1, "removed", "wait=30").ID
+		f.pg.Stop(pgtest.StopFast)
+		network.Partition(appliancetest.HostName(1), appliancetest.HostName(2))
+		time.Sleep(5 * time.Second)
+		second := f.submit(2, "removed").ID
+		network.Heal()
+		f.pg.Start()
+		f.waitUntilDrained()
+		time.Sleep(2 * time.Minute) // until no WAL has the original
+
+		conn, err := pgtest.Connect(t.Context(), t, f.pg.URL())
+		must(t, "connect", err)
+		defer conn.Close(t.Context())
+		_, err = conn.Exec(t.Context(), "DELETE FROM messages WHERE id = $1", first)
+		must(t, "remove the original", err)
+		f.Kill(1)
+
+		f.expect("GET", second, 200, `"status":"duplicate"`, `"duplicate_of":"`+first)
+	})
+}
+
 // The database is up, but node 2 drains nothing, because its inserts wait for a lock.
 func TestRetryAndCancelBehindBacklog(t *testing.T) {
 	testenv.SkipIfShort(t)
