@@ -86,9 +86,11 @@ func (a *actor) call(route string, body any, headers ...string) apiResponse {
 	}
 	response.period = since(start)
 
-	a.record(func(h *swarmHistory) {
-		h.responses = append(h.responses, apiResponse{period: response.period, route: route, status: response.status})
-	})
+	summary := apiResponse{period: response.period, route: route, status: response.status}
+	if response.status >= 500 {
+		summary.body = response.body
+	}
+	a.record(func(h *swarmHistory) { h.responses = append(h.responses, summary) })
 	return response
 }
 

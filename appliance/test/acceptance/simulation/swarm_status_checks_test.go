@@ -443,6 +443,6 @@ func (c *checker) checkResponses() {
 		needsLostNode := strings.Contains(r.route, "/cancel?") && !c.nodeLostAt.IsZero() && r.end.After(c.nodeLostAt)
 		holds := (r.status < 500 && !isUnavailable) ||
 			(isUnavailable && (!c.isCalm(r.period) || c.mayAwaitTakeover(r.period) || needsLostNode))
-		c.expect(holds, nil, "%s got %d at %s", r.route, r.status, clock(r.start))
+		c.expect(holds, nil, "%s got %d at %s: %s", r.route, r.status, clock(r.start), r.body)
 	}
 }
