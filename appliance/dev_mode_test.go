@@ -53,7 +53,8 @@ func TestOnlyAdminsInDevModeSeeTextsInLookups(t *testing.T) {
 
 func TestOnlyDevModeCapturesForUnknownProviders(t *testing.T) {
 	t.Parallel()
-	const unassigned = `providers: {chat: {channel: http, url: "https://example.org", body: "{{json .Body}}"}}`
+	const unassigned = `providers: {chat: {channel: http, url: "https://example.org", body: "{{json .Body}}",
+  id_pointer: /id}}`
 	runWithCapture(t, unassigned, func(t *testing.T, n *appliancetest.Node, isDevMode bool) {
 		for _, tc := range []struct {
 			fields             string

@@ -67,9 +67,10 @@ func TestInvalidConfigNeverStartsNode(t *testing.T) {
 		"a sender without a domain": {wantErr: "providers.a.from",
 			file: valid + "providers: {a: {channel: email, host: h, from: a@example}}"},
 		"a URL copied from config show": {wantErr: "providers.a.url: is the placeholder",
-			file: valid + "providers: {a: {channel: http, url: 'https://a.example/xxxxx', body: '{}'}}"},
+			file: valid + "providers: {a: {channel: http, url: 'https://a.example/xxxxx', body: '{}', id_pointer: /id}}"},
 		"a header copied from config show": {wantErr: "providers.a.headers.Key: is the placeholder", file: valid +
-			"providers: {a: {channel: http, url: 'https://a.example', headers: {Key: (redacted)}, body: '{}'}}"},
+			"providers: {a: {channel: http, url: 'https://a.example', headers: {Key: (redacted)}, body: '{}', " +
+			"id_pointer: /id}}"},
 		"a misspelled sslmode": {file: valid + "database: {url: 'postgres://db/d?sslmode=requier'}",
 			wantErr: "database.url: database URL cannot be parsed"},
 		"an unsupported parameter": {file: valid + "database: {url: 'postgres://db/d?gssencmode=require'}",

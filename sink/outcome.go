@@ -79,6 +79,9 @@ type Classification struct {
 	// IsConcurrencyLimit means that the service limits concurrent requests rather than requests per
 	// second. It applies only together with IsProviderWide.
 	IsConcurrencyLimit bool
+	// IsUnexplained marks a 2xx or 3xx response with OutcomeUnknown that may be the provider's way
+	// of accepting a message. Every retry would then send another copy.
+	IsUnexplained bool
 	// Code and Text are shown to the client that submitted the message. Codes are stable, and each
 	// belongs to a category. Text never contains internal addresses, secrets or long third-party
 	// text.

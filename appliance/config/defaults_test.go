@@ -100,10 +100,10 @@ func readProse(t *testing.T, path string) string {
 }
 
 func TestManualHasDefaultsOfHTTPProviders(t *testing.T) {
-	c := mustLoadText(t, "providers: {sms: {channel: http, url: 'https://a.example/', body: '{}'}}")
+	c := mustLoadText(t, "providers: {sms: {channel: http, url: 'https://a.example/', body: '{}', id_pointer: /id}}")
 	var actual, documented []string
 	for key, text := range settingsBelow(c, "providers.sms.") {
-		isRequired := slices.Contains([]string{"channel", "url", "body"}, key)
+		isRequired := slices.Contains([]string{"channel", "url", "body", "id_pointer"}, key)
 		if !isRequired && !slices.Contains([]string{"", "0", "[]", "{}", "false"}, text) {
 			actual = append(actual, text)
 		}

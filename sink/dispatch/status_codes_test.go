@@ -34,7 +34,8 @@ func responsesToEveryStatus(t *testing.T) (aboutProvider, others map[string]*sin
 			w.WriteHeader(status)
 		}))
 		defer server.Close()
-		settings := gateway.Settings{URL: message.Secret(server.URL + "/?to={{urlquery .To}}"), Method: http.MethodGet}
+		settings := gateway.Settings{URL: message.Secret(server.URL + "/?to={{urlquery .To}}"), Method: http.MethodGet,
+			MessageIDPointer: "/id"}
 		channel, err := gateway.New(settings, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
 		if err != nil {
 			t.Fatal(err)

@@ -42,6 +42,7 @@ func TestProvidersShareOneConnectionLimit(t *testing.T) {
 			{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL}},
 			{Channel: "http", HTTP: gateway.Settings{URL: message.Secret(server.URL), Method: http.MethodPost,
 				Body:       `{"to": {{json .To}}, "text": {{json .Body}}}`,
+				Rules:      []gateway.Rule{{Status: "2xx", Outcome: "sent"}},
 				AllowCIDRs: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}}},
 		} {
 			channel, err := router.newChannelForProvider(&ChannelSet{}, provider.Channel, provider)

@@ -388,8 +388,9 @@ func (r *streamRun) startRemoteHosts(
 			r.endpointURLs[name] = r.service.startHTTPSHost(b, ca)
 		case "sms":
 			providers[name] = map[string]any{"channel": "sms",
-				"url":  r.service.startHTTPSHost(b, ca),
-				"body": `{"to": {{json .To}}, "text": {{json .Body}}}`}
+				"url":   r.service.startHTTPSHost(b, ca),
+				"body":  `{"to": {{json .To}}, "text": {{json .Body}}}`,
+				"rules": []map[string]string{{"status": "2xx", "outcome": "sent"}}}
 		case "whatsapp":
 			providers[name] = map[string]any{"channel": "whatsapp", "access_token_file": tokenFile,
 				"app_secret_file": tokenFile,

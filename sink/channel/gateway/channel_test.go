@@ -44,6 +44,7 @@ func newTestChannel(t *testing.T, s Settings, handler http.HandlerFunc) *Channel
 		s.Body = cmp.Or(s.Body, `{"to": {{json .To}}, "text": {{json .Body}}}`)
 	}
 	s.TokenFile, s.Token = "file", token
+	s.Kind = cmp.Or(s.Kind, recipientKindID)
 	c, err := New(s, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -64,6 +65,10 @@ func TestResponseClassification(t *testing.T) {
 		slackSettings := Settings{Rules: []Rule{ruleSentIfOK}, MessageIDPointer: "/ts"}
 		withRules := func(rules ...Rule) Settings { return Settings{Rules: rules} }
 		failIfCode7 := Rule{Status: "4xx", Pointer: "/code", Values: []string{"6", "7"}, Outcome: "failed"}
+		sentIf202 := Rule{Status: "202", Outcome: "sent"}
+		sentByIDOr202 := Settings{MessageIDPointer: "/id", Rules: []Rule{sentIf202}}
+		smsSentIfRedirected := withRules(Rule{Status: "303", Outcome: "sent"})
+		smsSentIfRedirected.Kind = "phone"
 		sentIfText := Rule{Contains: "OK: ", Outcome: "sent"}
 		sentIfBoth := Rule{Pointer: "/ok", Values: []string{"true"}, Contains: "queued", Outcome: "sent"}
 		kannel := withRules(Rule{Status: "403", Contains: "Authorization failed", Outcome: "unauthorized"},
@@ -79,9 +84,17 @@ func TestResponseClassification(t *testing.T) {
 			{Settings{MessageIDPointer: "/a/1/id"}, 201,
 				`{"id": 1, "a": [{"id": 2}, {"x": "id", "id": 9007199254740993}]}`,
 				sink.OutcomeSent, "9007199254740993"},
-			{Settings{MessageIDPointer: "/id"}, 200, `<html>`, sink.OutcomeSent, ""},
+			{Settings{MessageIDPointer: "/id"}, 200, `<html>`, sink.OutcomeUnknown, ""},
+			{Settings{MessageIDPointer: "/id"}, 200, `{"id": null, "error": "No credit"}`, sink.OutcomeUnknown, ""},
+			{Settings{MessageIDPointer: "/id"}, 200, `{"id": ""}`, sink.OutcomeUnknown, ""},
+			{sentByIDOr202, 200, `{"id": "a"}`, sink.OutcomeSent, "a"},
+			{sentByIDOr202, 202, "", sink.OutcomeSent, ""},
+			{sentByIDOr202, 200, "ERR: No credit left", sink.OutcomeUnknown, ""},
+			{withRules(sentIf202), 200, "<html>", sink.OutcomeUnknown, ""},
+			{smsSentIfRedirected, 200, "<html>", sink.OutcomeUnknown, ""},
 			{slackSettings, 200, `{"ok": true, "ts": "1.2"}`, sink.OutcomeSent, "1.2"},
-			{slackSettings, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnclassifiedFailure, ""},
+			{slackSettings, 200, `{"ok": false, "error": "channel_not_found"}`, sink.OutcomeUnknown, ""},
+			{slackSettings, 200, `{"ok": false, "ts": "1.2"}`, sink.OutcomeUnknown, ""},
 			{slackSettings, 200, `{"inner": {"ok": true}}`, sink.OutcomeUnknown, ""},
 			{slackSettings, 200, `<html>`, sink.OutcomeUnknown, ""},
 			{Settings{}, 302, "", sink.OutcomeUnknown, ""},
@@ -107,16 +120,16 @@ func TestResponseClassification(t *testing.T) {
 
 			// Responses in plain text or XML.
 			{withRules(sentIfText), 200, "OK: 81f3a2", sink.OutcomeSent, ""},
-			{withRules(sentIfText), 200, "ERR: 301, No credit left", sink.OutcomeUnclassifiedFailure, ""},
-			{withRules(sentIfText), 200, "ok: 81f3a2", sink.OutcomeUnclassifiedFailure, ""},
+			{withRules(sentIfText), 200, "ERR: 301, No credit left", sink.OutcomeUnknown, ""},
+			{withRules(sentIfText), 200, "ok: 81f3a2", sink.OutcomeUnknown, ""},
 			{withRules(sentIfText), 200, "\n", sink.OutcomeUnknown, ""},
 			{withRules(sentIfText, Rule{Contains: "Queued", Outcome: "sent"}), 200, "Queued", sink.OutcomeSent, ""},
 			{withRules(Rule{Contains: "<code>7</code>", Outcome: "failed"}), 200, "<r><code>7</code></r>",
 				sink.OutcomePermanentFailure, ""},
 			{withRules(Rule{Contains: "ERR", Outcome: "failed"}), 200, "OK", sink.OutcomeSent, ""},
 			{withRules(sentIfBoth), 200, `{"ok": true, "is": "queued"}`, sink.OutcomeSent, ""},
-			{withRules(sentIfBoth), 200, `{"ok": true, "is": "dropped"}`, sink.OutcomeUnclassifiedFailure, ""},
-			{withRules(sentIfBoth), 200, `{"ok": false, "is": "queued"}`, sink.OutcomeUnclassifiedFailure, ""},
+			{withRules(sentIfBoth), 200, `{"ok": true, "is": "dropped"}`, sink.OutcomeUnknown, ""},
+			{withRules(sentIfBoth), 200, `{"ok": false, "is": "queued"}`, sink.OutcomeUnknown, ""},
 			// These are the responses of Kannel 1.4.5.
 			{kannel, 403, "Authorization failed for sendsms", sink.OutcomeChannelStopped, ""},
 			{kannel, 403, "Not routable. Do not try again.", sink.OutcomePermanentFailure, ""},
@@ -144,6 +157,9 @@ func TestResponseClassification(t *testing.T) {
 			if sink.OutcomeOf(f) != c.want || sendResult.ProviderID != c.id || requestCount.Load() != 1 {
 				t.Errorf("%d %s: got %v with provider ID %q after %d requests, want %v with %q",
 					c.status, c.body, sink.OutcomeOf(f), sendResult.ProviderID, requestCount.Load(), c.want, c.id)
+			}
+			if want := c.want == sink.OutcomeUnknown && c.status < 400; f != nil && f.IsUnexplained != want {
+				t.Errorf("%d %s: IsUnexplained is %v", c.status, c.body, f.IsUnexplained)
 			}
 			if f != nil && (f.RetryAfter != 7*time.Second || f.ChannelCode != fmt.Sprint(c.status)) {
 				t.Errorf("%d %s: got code %s and RetryAfter %v", c.status, c.body, f.ChannelCode, f.RetryAfter)
@@ -200,7 +216,7 @@ func TestIncompleteResponseOutcomeDependsOnWhetherRequestWasSent(t *testing.T) {
 			}
 		}
 
-		closedPort := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet}
+		closedPort := Settings{URL: "http://127.0.0.1:1/", Method: http.MethodGet, MessageIDPointer: "/id"}
 		for want, check := range map[sink.Outcome]func(netip.AddrPort, netip.Addr) error{
 			sink.OutcomeTemporaryFailure: nil,
 			sink.OutcomeChannelStopped:   func(netip.AddrPort, netip.Addr) error { return io.EOF },
@@ -319,7 +335,7 @@ func TestUnescapedCustomerTextIsRejected(t *testing.T) {
 		`1{{range $k, $v := .Metadata}}{{if not $v}}{{$k}}{{end}}{{end}}`:        false,
 		`1{{define "a"}}{{.}}{{end}}{{if not .To}}{{template "a" .Body}}{{end}}`: false,
 	} {
-		s := Settings{URL: "https://a.example/", Method: http.MethodPost, From: "Acme",
+		s := Settings{URL: "https://a.example/", Method: http.MethodPost, From: "Acme", MessageIDPointer: "/id",
 			Body: "{{/* a\ncomment */}}[\n" + value + "]"}
 		got := s.Validate()
 		isRejected := len(got) == 1 && got[0].Line == 3 && got[0].Text == unescapedOutputErrorText("json")
@@ -338,7 +354,7 @@ func TestEscapingDependsOnContentType(t *testing.T) {
 		"application/X-WWW-FORM-URLENCODED": unescapedOutputErrorText("urlquery"),
 		"{{if .To}}text/plain{{end}}":       "must not be a template",
 	} {
-		s := Settings{URL: "https://a.example/", Method: http.MethodPost,
+		s := Settings{URL: "https://a.example/", Method: http.MethodPost, MessageIDPointer: "/id",
 			Headers: map[string]message.Secret{"content-type": message.Secret(contentType)},
 			Body:    `{{if eq .Account "one"}}"{{.Body}}"{{end}}`}
 		if got := s.Validate(); len(got) != 1 || !strings.HasPrefix(got[0].Text, want) {

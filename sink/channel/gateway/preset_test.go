@@ -171,6 +171,8 @@ func TestPresetsClassifyDocumentedResponses(t *testing.T) {
 			body, want string
 		}{
 			{"twilio", 201, `{"error_code": null, "sid": "SMaaaa", "status": "queued"}`, "sent as SMaaaa"},
+			{"twilio", 200, "<html>Please log in to the proxy</html>", "unknown"},
+			{"telegram", 200, "<html>Please log in to the proxy</html>", "unknown"},
 			{"twilio", 400, twilioError(400, 21610), "permanent_failure, opted out"},
 			{"twilio", 400, twilioError(400, 21211), "permanent_failure"},
 			{"twilio", 400, twilioError(400, 21606), "unclassified_failure"},

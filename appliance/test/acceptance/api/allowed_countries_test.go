@@ -42,7 +42,7 @@ func testAllowedCountries(t *testing.T, channel, settings string) {
 	var requests atomic.Int32
 	vendor := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		requests.Add(1)
-		acceptance.RespondJSON(w, 200, `{}`)
+		acceptance.RespondJSON(w, 200, `{"sid": "SM1"}`)
 	}))
 	tokenFile := filepath.Join(t.TempDir(), "token")
 	must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))

@@ -56,7 +56,7 @@ func startBreakableHTTPProvider(t *testing.T, status int, retryAfter string) bre
 		_, _ = io.Copy(io.Discard, r.Body)
 		switch {
 		case !isBroken.Load():
-			acceptance.RespondJSON(w, http.StatusCreated, `{}`)
+			acceptance.RespondJSON(w, http.StatusCreated, `{"sid": "SM1"}`)
 		case status == 0:
 			<-r.Context().Done()
 		default:

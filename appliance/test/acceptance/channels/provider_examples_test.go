@@ -213,7 +213,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 		}
 		localURLReplacer := strings.NewReplacer(replacements...)
 		text := "channels: {webhook: {allow_http: true}}\nproviders:\n" +
-			"  closed: {channel: http, url: " + server.URL + "/push, body: '{}'}\n" +
+			"  closed: {channel: http, url: " + server.URL + "/push, body: '{}', id_pointer: /id}\n" +
 			"  unusable: {preset: fcm, service_account_file: " + dir + "/secret_unusable}\n" +
 			localURLReplacer.Replace(smsProviders)
 		var examples []map[string]any

@@ -97,7 +97,7 @@ func TestSuppressRuleSuppressesRecipient(t *testing.T) {
 func TestSuppressionWithNationalPrefixAppliesToNumber(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := startWithPreset(t, "preset: twilio", 201, `{}`)
+		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
 		n.Request(http.MethodPut, "/v1/suppressions/+49015112345678", "")
 		n.WaitForStatus(n.submitTo("+4915112345678"), "suppressed")
 		n.Request(http.MethodDelete, "/v1/suppressions/+49015112345678", "")
@@ -116,7 +116,7 @@ func TestSuppressionWithNationalPrefixAppliesToNumber(t *testing.T) {
 func TestRecipientInWrongFormatIsRejectedAtSubmission(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := startWithPreset(t, "preset: twilio", 201, `{}`)
+		n := startWithPreset(t, "preset: twilio", 201, `{"sid": "SM1"}`)
 		for _, to := range []string{"+4915112345678,+4915112345679", "4915112345678", "+49015112345678"} {
 			submission := `{"channel": "http", "body": "Hi", "to": "` + to + `"}`
 			status, text := n.Request(http.MethodPost, "/v1/messages", submission)
@@ -190,7 +190,7 @@ func TestProviderTestShowsResponseWithoutSecrets(t *testing.T) {
 		response := "OK: key hunter2\r\nbalance 12.50 " + strings.Repeat("x", 2000)
 		const want = "OK: key … balance 12.50 xxx"
 
-		n := startWithPreset(t, "channel: http, method: GET", 200, response)
+		n := startWithPreset(t, "channel: http, method: GET, rules: [{status: 2xx, outcome: sent}]", 200, response)
 		result, err := n.Admin.TestProvider(t.Context(), "a", acceptance.Patient)
 		if err != nil || !strings.HasPrefix(result.Response, want) || len(result.Response) > 300 {
 			t.Errorf("got %+v, %v; want at most 300 bytes that begin with %q", result, err, want)
@@ -243,7 +243,7 @@ func TestFailOnUnknownOutcomePolicyPreventsRetryAfter5xxOrRedirect(t *testing.T)
 func TestOnlyTestKeyMayUseSimulatedRecipients(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		n := startWithPreset(t, "preset: telegram", 200, `{}`)
+		n := startWithPreset(t, "preset: telegram", 200, `{"result": {"message_id": 1}}`)
 		testKey, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})
 		must(t, "create a test key", err)
 		for _, c := range []struct {

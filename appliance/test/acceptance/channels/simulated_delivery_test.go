@@ -46,7 +46,8 @@ channels:
   email: {enabled: true, host: %s, port: %d, tls: none, from: noreply@example.org}
   whatsapp: {enabled: true, phone_number_id: "1", access_token_file: %q, app_secret_file: %[3]q}
 providers:
-  sms: {channel: http, url: %q, allow_cidrs: [127.0.0.1/32], body: '{"text": {{json .Body}}}'}
+  sms: {channel: http, url: %q, allow_cidrs: [127.0.0.1/32], body: '{"text": {{json .Body}}}',
+    rules: [{status: 2xx, outcome: sent}]}
 `, relay.Host(), relay.Port(), acceptance.NewKeyFile(t), sms.URL))
 	_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})
 	must(t, "assign the provider", err)

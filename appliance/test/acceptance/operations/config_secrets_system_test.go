@@ -36,6 +36,7 @@ providers:
     url: https://sms.invalid/send?key=hush
     headers: {Authorization: Basic hush}
     body: '{"to": {{json .To}}}'
+    rules: [{status: 2xx, outcome: sent}]
 `
 
 // TestPasswordsAppearOnlyInHistoryFile checks that passwords from the configuration files are

@@ -99,6 +99,7 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		const providerConfig = "providers: {sms: {channel: http, url: 'http://127.0.0.1:1/', body: '{}', " +
+			"id_pointer: /id, " +
 			"allow_cidrs: [127.0.0.0/8]}}\n"
 		n, file := appliancetest.StartWithoutFileWatch(t, providerConfig)
 		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"sms"}})

@@ -152,6 +152,7 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 			"token_file": s.secretFiles.token,
 			"body":       "{ " + fields + " }",
 			"rules": []object{
+				{"status": "2xx", "outcome": "sent"},
 				{"status": smsStatuses[responseTemporary], "outcome": "retry"},
 				{"status": smsStatuses[responsePermanent], "outcome": "failed"},
 				{"status": smsStatuses[responseOptedOut], "outcome": "opted_out"},
