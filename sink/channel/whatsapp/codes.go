@@ -2,6 +2,7 @@ package whatsapp
 
 import (
 	"net/http"
+	"regexp"
 	"slices"
 	"strconv"
 	"time"
@@ -46,6 +47,7 @@ const (
 	// is not 0, because 0 is a real error code.
 	graphCodeNone               = -1
 	graphCodeInvalidToken       = 190
+	graphCodeMediaError         = 131053
 	graphCodeRecipientRateLimit = 131056 // too many messages to one recipient
 	graphCodeTemplatePaused     = 132015
 	graphSubcodeUnknownNumber   = 33 // subcode of error 100 for an invalid phone number ID
@@ -156,6 +158,10 @@ var classificationByCode = func() map[string]sink.Classification {
 var (
 	ruleWrongPhoneNumberID = newRule("100 with subcode 33", channelStopFailure.WithReason(codeAuthFailed,
 		"The phone number ID is wrong, or the access token is not authorized for it."))
+	// The trouble lies with one file's server, and says nothing about other messages.
+	ruleDownloadFailed = newRule("131053 whose details name HTTP 408, 429 or 5xx",
+		sink.Classification{Outcome: sink.OutcomeTemporaryFailure, AffectsRecipientOnly: true}.
+			WithReason("attachment_unavailable", "WhatsApp could not download the media for now."))
 	ruleNoPermission = newRule("200 to 299", unclassifiedFailure.WithReason(codeAuthFailed,
 		"The WhatsApp account lacks a required permission."))
 	ruleTooManyRequests = newRule("HTTP 429",
@@ -185,14 +191,23 @@ var (
 )
 
 var rulesForUnlistedResponses = []sink.ResponseRule{
-	ruleWrongPhoneNumberID, ruleNoPermission, ruleTooManyRequests, ruleTransientError, ruleUnauthorized,
-	ruleServerError, ruleNonAPIResponse, ruleOtherResponse, ruleNoConnection, ruleNoResponse,
+	ruleWrongPhoneNumberID, ruleDownloadFailed, ruleNoPermission, ruleTooManyRequests,
+	ruleTransientError, ruleUnauthorized, ruleServerError, ruleNonAPIResponse, ruleOtherResponse,
+	ruleNoConnection, ruleNoResponse,
 }
 
 // ResponseRules returns the table that maps Graph API error codes and other responses to attempt
 // outcomes.
 func ResponseRules() []sink.ResponseRule {
 	return slices.Concat(graphCodeRules, rulesForUnlistedResponses)
+}
+
+var temporaryStatusPattern = regexp.MustCompile(`(?i)\b(http|code|status)[ :=]+(408|429|5\d\d)\b`)
+
+// isTemporaryDownloadError reports whether Meta may yet get a message's file. An unusable file has
+// the same code as a download that its server or Meta's own proxy has refused for the moment.
+func isTemporaryDownloadError(code int, details string) bool {
+	return code == graphCodeMediaError && temporaryStatusPattern.MatchString(details)
 }
 
 func classifyError(status, code, subcode int, isTransient bool) sink.Classification {

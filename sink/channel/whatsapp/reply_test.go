@@ -60,6 +60,17 @@ func TestSenderWithoutPhoneNumberIsNamedByUserID(t *testing.T) {
 	}
 }
 
+// The notice has the shape of user_id_change in tests/data/updates/system.json of
+// https://github.com/david-lev/pywa.
+func TestNoticeOfChangedUserIDIsAReplyFromTheNewID(t *testing.T) {
+	const notice = `{"id":"a","type":"system",
+		"system":{"type":"user_changed_user_id","user_id":"DE.2","previous_user_id":"DE.1"}}`
+	got := parseMessages(t, notice)
+	if len(got.Replies) != 1 || got.Replies[0].From != "DE.2" || string(got.Replies[0].Original) != notice {
+		t.Errorf("got %+v", got)
+	}
+}
+
 func TestMarketingPreferenceIsAReply(t *testing.T) {
 	updates, err := ParseUpdates(fakes.WhatsAppMarketingPreferenceBody("16505551234", "stop"), fakeSignMessageID)
 	if err != nil || len(updates.Replies) != 1 || len(updates.Reports) > 0 {

@@ -91,7 +91,12 @@ func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 		"WhatsApp responded with HTTP", strconv.Itoa(r.status), r.Error.Message, r.Error.Data.Details,
 	}, " ")
 	cause := errors.New(sink.SummarizeResponse(text, to, strings.TrimPrefix(to, "+")))
-	err := classifyError(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient).ToError(code, r.retryAfter, cause)
+
+	classification := classifyError(r.status, r.Error.Code, r.Error.Subcode, r.Error.Transient)
+	if isTemporaryDownloadError(r.Error.Code, r.Error.Data.Details) {
+		classification = ruleDownloadFailed.Classification
+	}
+	err := classification.ToError(code, r.retryAfter, cause)
 	return sink.SendResult{}, sink.WithResponseExcerpt(err,
 		sink.SanitizedExcerpt(r.Error.Message+"\n"+r.Error.Data.Details))
 }

@@ -2,6 +2,8 @@ package whatsapp
 
 import (
 	"fmt"
+	"io"
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
@@ -228,4 +230,40 @@ func FuzzParseReports(f *testing.F) {
 			}
 		}
 	})
+}
+
+// The first text is from https://github.com/chatwoot/chatwoot/issues/13540.
+func TestMediaErrorIsTemporaryIfItsDetailsNameATemporaryStatus(t *testing.T) {
+	const download = "Downloading media from weblink failed with http code "
+	for details, want := range map[string]sink.Outcome{
+		download + "429, status message Too Many Requests": sink.OutcomeTemporaryFailure,
+		download + "408": sink.OutcomeTemporaryFailure,
+		download + "502, status message Bad Gateway":    sink.OutcomeTemporaryFailure,
+		"The server responded with HTTP 503.":           sink.OutcomeTemporaryFailure,
+		download + "404, status message Not Found":      sink.OutcomePermanentFailure,
+		download + "5000":                               sink.OutcomePermanentFailure,
+		"The sticker has 512 by 429 pixels and 500 KB.": sink.OutcomePermanentFailure,
+		"Unsupported Document mime type text/html.":     sink.OutcomePermanentFailure,
+	} {
+		graphError := fmt.Sprintf(`{"code":131053,"error_data":{"details":%q}}`, details)
+
+		_, err := classifyResponse(readResponse(&http.Response{StatusCode: 400,
+			Body: io.NopCloser(strings.NewReader(`{"error":` + graphError + `}`))}, time.Now()), testRecipient)
+		direct := sink.AsDeliveryError(err)
+
+		updates, err := ParseUpdates([]byte(`{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
+			"metadata":{"phone_number_id":"7"},
+			"statuses":[{"id":"a","status":"failed","timestamp":"1770000000","errors":[`+graphError+`]}]}}]}]}`),
+			fakeSignMessageID)
+		if err != nil || len(updates.Reports) != 1 {
+			t.Fatalf("got %+v, %v", updates, err)
+		}
+		stored := updates.Reports[0].Failure
+		reported := new(Channel).ClassifyReport(stored)
+
+		if direct.Outcome != want || reported != direct.Classification || stored.ChannelCode != "131053" {
+			t.Errorf("%s: got %+v in a response, and %+v with %+v in a report; want %v",
+				details, direct, reported, stored, want)
+		}
+	}
 }

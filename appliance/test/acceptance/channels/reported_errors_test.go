@@ -284,3 +284,31 @@ func TestReportedErrorDoesNotReviveStoppedMessage(t *testing.T) {
 		}, 3, "undelivered", "131000")
 	})
 }
+
+func TestFileIsRetriedIfMetaReportsThatItsDownloadWasThrottled(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		f := acceptance.NewTenantFixture(t)
+		ann := f.AddTenant(appliancetest.Start(t, append(options, f.Configure, withDefaultBackoff)...), "ann", "ours")
+		id := ann.Send("ours", 1)[0]
+		report := func(details string) (requests int) {
+			time.Sleep(time.Second)
+			sent := f.Vendor.RequestsWith(acceptance.ReplySecret)
+			last := sent[len(sent)-1]
+			postToNumber(ann.Node, acceptance.ReplySecret, "9", "statuses", fmt.Sprintf(`{"id":%q,"status":"failed",
+				"timestamp":"%d","biz_opaque_callback_data":%q,"errors":[{"code":131053,"error_data":{"details":%q}}]}`,
+				last.ProviderID, time.Now().Unix(), last.Reference, details))
+			time.Sleep(time.Minute)
+			return len(f.Vendor.RequestsWith(acceptance.ReplySecret))
+		}
+
+		if got := report("Downloading media from weblink failed with http code 429"); got != 2 {
+			t.Fatalf("got %d requests after a 429, want 2", got)
+		}
+		ann.Want("sent", id)
+		if got := report("Downloading media from weblink failed with http code 404"); got != 2 {
+			t.Errorf("got %d requests after a 404, want still 2", got)
+		}
+		ann.Want("undelivered", id)
+	})
+}
