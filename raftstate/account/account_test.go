@@ -94,3 +94,16 @@ func TestNormalizedPlanIsDeepCopy(t *testing.T) {
 		t.Error("AllowsChannelOf does not match the plan's channels")
 	}
 }
+
+func TestNamesMayHaveAnyCharactersButControls(t *testing.T) {
+	for name, wantValid := range map[string]bool{
+		"Dr.\u00a0Meier": true, "山田\u3000太郎": true, "علی\u200cرضا": true, "👩\u200d💻": true,
+		"שלום\u200f": true, "\u2068Ann\u2069": true,
+		"a\nb": false, "a\tb": false, "a\x1b": false, "a\u0085": false, "a\u2028b": false, "a\u202eb": false,
+	} {
+		err := UpdateAccount{ID: "acme", FieldChanges: FieldChanges{Name: &name}}.Validate()
+		if (err == nil) != wantValid {
+			t.Errorf("%q: got %v, want valid: %v", name, err, wantValid)
+		}
+	}
+}

@@ -2,8 +2,6 @@ package account
 
 import (
 	"fmt"
-	"strings"
-	"unicode"
 	"unicode/utf8"
 
 	"forebay/raftstate/rejection"
@@ -40,7 +38,7 @@ func (f *fieldErrors) checkText(field, value string, maxLength int) {
 		f.add(field, "must be UTF-8")
 	case utf8.RuneCountInString(value) > maxLength:
 		f.add(field, "must be at most %d characters", maxLength)
-	case strings.ContainsFunc(value, func(r rune) bool { return !unicode.IsPrint(r) }):
-		f.add(field, "must be printable")
+	case message.HasControlChars(value):
+		f.add(field, "must not contain control characters")
 	}
 }

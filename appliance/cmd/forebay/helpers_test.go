@@ -41,6 +41,9 @@ func TestFitToTerminal(t *testing.T) {
 }
 
 func TestSanitizeText(t *testing.T) {
+	if name := "علی\u200cرضا\u00a0👩\u200d💻"; sanitizeText(name) != name {
+		t.Errorf("got %q, want %q", sanitizeText(name), name)
+	}
 	if got := sanitizeText("a\x1b[2J\tb\u202ec\n"); got != "a�[2J�b�c�" {
 		t.Errorf("got %q", got)
 	}

@@ -292,9 +292,9 @@ func printRow(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// isVisible reports whether a terminal may get r. That includes the zero-width joiner, which emoji
-// sequences need.
-func isVisible(r rune) bool { return unicode.IsGraphic(r) || r == '\u200d' }
+// isVisible reports whether a terminal may get r. That includes the zero-width joiner and
+// non-joiner, which emoji sequences and scripts such as Persian need.
+func isVisible(r rune) bool { return unicode.IsGraphic(r) || unicode.Is(unicode.Join_Control, r) }
 
 // sanitizeText replaces control characters and other invisible characters with U+FFFD.
 func sanitizeText(s string) string {
