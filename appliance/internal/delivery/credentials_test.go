@@ -1,6 +1,7 @@
 package delivery
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -12,6 +13,7 @@ import (
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/rafttest"
 	"forebay/appliance/test/testenv/sim"
+	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/sink"
@@ -47,7 +49,8 @@ func newWhatsAppProviders(t *testing.T, cluster *raftstate.Node) AccountProvider
 		hasPerAccountProvider: true,
 		enabledByName:         map[string]sink.Channel{"own": channel},
 		providers: map[string]config.Provider{
-			"own":    {Channel: "whatsapp", AccountSettings: []string{"phone_number_id", "access_token"}},
+			"own": {Channel: "whatsapp", WhatsApp: whatsapp.Settings{AppSecret: "secret"},
+				AccountSettings: []string{"phone_number_id", "access_token"}},
 			"shared": {Channel: "whatsapp", WhatsApp: whatsapp.Settings{PhoneNumberID: "9"}},
 		},
 	})
@@ -80,6 +83,29 @@ func TestAccountCanClaimOnlyNumbersThatNobodyElseCanUse(t *testing.T) {
 
 		if cluster.Access.OwnerOfNumber("3") != "ann" {
 			t.Error("ann has lost a number that eve did not claim")
+		}
+	})
+}
+
+func TestSenderNameMayHaveAnyCharactersButControls(t *testing.T) {
+	for name, wantValid := range map[string]bool{"Dr.\u00a0Meier": true, "علی\u200cرضا": true, "a\nb": false} {
+		if violation := new(ChannelSet).checkSetting("sms", "from", name); (violation == "") != wantValid {
+			t.Errorf("%q: got %q, want valid: %v", name, violation, wantValid)
+		}
+	}
+}
+
+func TestNumberCannotBeClaimedWhileTheAppSecretIsUnreadable(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		cluster := rafttest.StartWithAccounts(t, "ann")
+		rafttest.UpdateAccount(t, cluster, "ann", account.FieldChanges{Providers: &[]string{"own"}})
+		providers := newWhatsAppProviders(t, cluster)
+		byName := providers.router.ActiveChannels.Load().providers
+		byName["own"] = config.Provider{Channel: "whatsapp", AccountSettings: byName["own"].AccountSettings}
+
+		err := providers.Put(t.Context(), "ann", "own", map[string]string{"phone_number_id": "1", "access_token": "t"})
+		if p, ok := errors.AsType[*problem.Problem](err); !ok || p.Code != problem.Unavailable {
+			t.Errorf("got %v, want the problem unavailable", err)
 		}
 	})
 }

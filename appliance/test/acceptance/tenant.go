@@ -16,6 +16,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/test/appliancetest"
+	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/sim"
 	"forebay/httpapi"
 	"forebay/raftstate/account"
@@ -83,6 +84,10 @@ func (v *TenantVendor) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		RespondJSON(w, status, `{"code":21611,"message":"The queue of this number is full"}`)
 	case status != 0:
 		w.WriteHeader(status)
+	case req.URL.Query().Has("appsecret_proof") && // see Meta's "Secure Graph API Calls"
+		"sha256="+req.URL.Query().Get("appsecret_proof") != fakes.HubSignature(ReplySecret, []byte(token)):
+		RespondJSON(w, 400, `{"error":{"message":"Invalid appsecret_proof provided in the API argument",`+
+			`"type":"GraphMethodException","code":100}}`)
 	case isMeta && token != "TOKEN-"+r.From && token != ReplySecret:
 		RespondJSON(w, 400, `{"error":{"message":"Unsupported request","code":100,"error_subcode":33}}`)
 	case req.Method == http.MethodGet:

@@ -849,6 +849,7 @@ export interface paths {
          * @description The body must have exactly the settings that the provider lists in `account_settings`, and replaces all earlier
          *     values. Waiting messages use the new values at once. For WhatsApp, Forebay first asks Meta whether the access
          *     token can read the phone number. If another account has that number, it keeps it while its own token can too.
+         *     The token must belong to the provider's Meta app, whose secret verifies the delivery reports.
          */
         put: operations["setProviderSettings"];
         post?: never;

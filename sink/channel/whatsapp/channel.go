@@ -4,6 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"net/http"
@@ -228,15 +231,27 @@ var ErrNumberNotAccessible = errors.New("the access token has no access to the p
 // ErrTokenInvalid means that Meta rejects the access token itself. It wraps ErrNumberNotAccessible.
 var ErrTokenInvalid = fmt.Errorf("%w, because it is invalid", ErrNumberNotAccessible)
 
-// VerifyNumber asks Meta whether the token can read the phone number. Any error but
-// ErrNumberNotAccessible means that Meta has not decided.
+// ErrOtherApp means that an access token was not issued for the app with the given secret.
+var ErrOtherApp = errors.New("the access token belongs to another app")
+
+// VerifyNumber asks Meta whether the token can read the phone number. Unless appSecret is empty,
+// the token must also belong to that app (Graph API, "Secure Graph API Calls"). Any error but
+// ErrNumberNotAccessible and ErrOtherApp means that Meta has not decided.
 //
 // It requests the field verified_name, which only a phone number has. Objects such as pages are
 // readable with any token. See "Get a single phone number" in Meta's documentation of the WhatsApp
 // Business Management API.
-func (c *Channel) VerifyNumber(ctx context.Context, sender sink.Credentials) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet,
-		c.numberURL(sender)+"?fields=id,verified_name", nil)
+func (c *Channel) VerifyNumber(
+	ctx context.Context, sender sink.Credentials, appSecret message.Secret,
+) error {
+	query := "?fields=id,verified_name"
+	if appSecret != "" {
+		proof := hmac.New(sha256.New, []byte(appSecret.Reveal()))
+		proof.Write([]byte(sender.Token.Reveal()))
+		query += "&appsecret_proof=" + hex.EncodeToString(proof.Sum(nil))
+	}
+
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, c.numberURL(sender)+query, nil)
 	if err != nil {
 		return fmt.Errorf("read phone number: %w", err)
 	}
@@ -250,6 +265,8 @@ func (c *Channel) VerifyNumber(ctx context.Context, sender sink.Credentials) err
 		return nil
 	case r.Error.Code == graphCodeInvalidToken:
 		return ErrTokenInvalid
+	case strings.Contains(r.Error.Message, "Invalid appsecret_proof"): // it has no code of its own
+		return ErrOtherApp
 	case r.status/100 == 4 && outcome != sink.OutcomeThrottled &&
 		outcome != sink.OutcomeTemporaryFailure, r.status == http.StatusOK && r.ID != "":
 		return ErrNumberNotAccessible
