@@ -1,6 +1,7 @@
 package channels
 
 import (
+	"net/url"
 	"regexp"
 	"strings"
 	"testing"
@@ -97,5 +98,50 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 		check("?scope=sms", listWithFourTypos, "requires a phone number")
 		check("?scope=", ann, `"parameter":"scope"`)
 		check("?reason=whim", ann, `"parameter":"reason"`)
+	})
+}
+
+func TestSuppressionExportHasNoFormulasAndIsReadBack(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		for address, wantCell := range map[string]string{
+			"=1+2@example.org":  "'=1+2@example.org",
+			"+1+2@example.org":  "'+1+2@example.org",
+			"-2@example.org":    "'-2@example.org",
+			"＝1@example.org":    "'＝1@example.org",
+			"'=1@example.org":   "''=1@example.org",
+			"'ann@example.org":  "'ann@example.org",
+			"a=b+c@example.org": "a=b+c@example.org",
+			"+4915112345678":    "+4915112345678",
+		} {
+			path := url.PathEscape(address)
+			changeSuppressions(t, n, 204, "PUT", path, "")
+			export := n.MustGet("/v1/suppressions?format=csv")
+			if !strings.Contains(export, "\n"+wantCell+",manual,") {
+				t.Errorf("%s: got %q, want the cell %s", address, export, wantCell)
+			}
+
+			for _, file := range []string{export, "name,recipient\nAnn," + wantCell} {
+				changeSuppressions(t, n, 204, "DELETE", path, "")
+				changeSuppressions(t, n, 204, "PUT", "", file)
+				var page struct{ Data []struct{ Address string } }
+				_, err := n.Target().Get("/v1/suppressions", &page)
+				if err != nil || len(page.Data) != 1 || page.Data[0].Address != address {
+					t.Fatalf("%q was read as %+v, %v; want %s", file, page.Data, err, address)
+				}
+			}
+			changeSuppressions(t, n, 204, "DELETE", path, "")
+		}
+
+		// IDs may outlive their provider, and other programs escape phone numbers too.
+		const rest = ",manual,2026-11-02T10:00:00Z,all,\n"
+		changeSuppressions(t, n, 204, "PUT", "", "'+4915112345678"+rest+"-1001234567890"+rest+"'@sum(a1)"+rest)
+		export := n.MustGet("/v1/suppressions?format=csv")
+		for _, cell := range []string{"+4915112345678", "-1001234567890", "'@sum(a1)"} {
+			if !strings.Contains(export, "\n"+cell+rest) {
+				t.Errorf("got %q, want the cell %s", export, cell)
+			}
+		}
 	})
 }
