@@ -283,3 +283,26 @@ func checkHTMLRendering(t *testing.T, name, html string) {
 		}
 	}
 }
+
+// Mail clients decode an encoded word in a plain parameter, although RFC 2047 §5 forbids it there.
+func TestFileNameIsNotTakenForAnEncodedWord(t *testing.T) {
+	const name = "=?UTF-8?B?YS5leGU=?= 100%+'.txt"
+	r := newDelivery(1, "a@example.org").Record
+	r.Parts = &message.ChannelFields{Attachments: []message.Attachment{{Filename: name, Content: []byte("a")}}}
+	m, _ := sendAndRead(t, r)
+	_, parameters, _ := mime.ParseMediaType(m.Header.Get("Content-Type"))
+	parts := multipart.NewReader(m.Body, parameters["boundary"])
+	_, _ = parts.NextPart() // the body
+	file, err := parts.NextPart()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for header, parameter := range map[string]string{"Content-Type": "name", "Content-Disposition": "filename"} {
+		text := file.Header.Get(header)
+		_, parameters, err := mime.ParseMediaType(text)
+		if err != nil || parameters[parameter] != name || strings.Contains(text, "=?") {
+			t.Errorf("%s: got %s, %v", header, text, err)
+		}
+	}
+}
