@@ -374,7 +374,8 @@ func TestMessageFieldsCannotInjectIntoRequest(t *testing.T) {
 			t.Errorf("unexpected request to %s", r.URL)
 		})
 		for _, d := range []*sink.Delivery{
-			newDelivery("..", "a"), newDelivery("../admin", "a"), newDelivery("a", "b\r\nX-Admin: 1"),
+			newDelivery(".", "a"), newDelivery("..", "a"),
+			newDelivery("../admin", "a"), newDelivery("a", "b\r\nX-Admin: 1"),
 		} {
 			if _, err := c.Send(t.Context(),
 				d); sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {

@@ -4,8 +4,9 @@
 //
 // A request combines the operator's token with text that customers supply, so that text must never
 // be able to change the structure of the request. The host is fixed, and Settings.Validate rejects
-// any template that could emit customer text unescaped. The token, the URL path and header values
-// are redacted from everything that this package returns, even if the provider echoes them.
+// any template that could emit customer text unescaped. A multipart body needs no escaping function.
+// The token, the URL path and header values are redacted from everything that this package returns,
+// even if the provider echoes them.
 //
 // Nothing in the code is specific to a vendor. What Forebay knows about Twilio, Vonage, Slack,
 // Telegram and Firebase is in the directory presets, in the same format that operators write.
@@ -16,6 +17,7 @@
 //	content.go    which providers take a subject and data
 //	request.go    template fields and functions, rendering, and secrets to redact
 //	escaping.go   static analysis of templates for unescaped customer text
+//	multipart.go  keeping customer text inside its part of a multipart body
 //	channel.go    sending the request
 //	service_account.go  getting access tokens with a service account's key
 //	rule.go       the rules with which an operator classifies responses

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -77,7 +78,10 @@ func TestPresetsSendDocumentedRequests(t *testing.T) {
 			{"vonage", "+447400123456", "a ł b", "POST /sms/json|" + basicAuthAndForm +
 				"from=%2B14155552345&to=447400123456&text=a+%C5%82+b&type=unicode"},
 			{"slack", "C1H9RESGL", `"A"`, "POST /api/chat.postMessage|Bearer secret|application/json; charset=utf-8|" +
-				`{"channel": "C1H9RESGL", "text": "\"A\""}`},
+				`{"channel": "C1H9RESGL", "text": "\"A\"", "mrkdwn": false}`},
+			{"slack", "C1H9RESGL", "<!channel> &lt; *b*", "POST /api/chat.postMessage|Bearer secret|" +
+				"application/json; charset=utf-8|" +
+				`{"channel": "C1H9RESGL", "text": "&lt;!channel&gt; &amp;lt; *b*", "mrkdwn": false}`},
 			{"telegram", "-1001234567890", `"A"`, "POST /botsecret/sendMessage||application/json|" +
 				`{"chat_id": "-1001234567890", "text": "\"A\""}`},
 		} {
@@ -94,6 +98,34 @@ func TestPresetsSendDocumentedRequests(t *testing.T) {
 			if got := <-requests; got != c.want {
 				t.Errorf("%s:\ngot  %s\nwant %s", c.preset, got, c.want)
 			}
+		}
+	})
+}
+
+func TestManualsOverrideSendsSlackMarkup(t *testing.T) {
+	page, err := os.ReadFile("../../../packaging/doc/providers.md")
+	override := regexp.MustCompile("`body` with\\s+`'(.*)'`").FindSubmatch(page)
+	if err != nil || override == nil {
+		t.Fatalf("found no override: %v", err)
+	}
+	sim.Run(t, func(t *testing.T) {
+		bodies := make(chan []byte, 1)
+		server := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			body, _ := io.ReadAll(r.Body)
+			bodies <- body
+		}))
+		defer server.Close()
+		settings := loadPreset(t, "slack, body: '"+string(override[1])+"'")
+		settings.URL, settings.Token = message.Secret(server.URL), "secret"
+		channel, err := gateway.New(settings, outbound.Dialer{Resolver: fakes.Resolver(t)}, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer channel.Close()
+
+		_, _ = sendText(t, channel, "C1H9RESGL", "<!here> *A* &amp; B")
+		if got, want := string(<-bodies), `{"channel": "C1H9RESGL", "text": "<!here> *A* &amp; B"}`; got != want {
+			t.Errorf("got %s, want %s", got, want)
 		}
 	})
 }
