@@ -9,8 +9,8 @@ var (
 	// formulaPattern matches a cell that a spreadsheet would evaluate (OWASP, "CSV Injection"). It
 	// allows for leading apostrophes, so that unescapeCell can tell them from the one it removes.
 	formulaPattern = regexp.MustCompile(`^'*[-=+@＝＋－＠]`)
-	// numberPattern matches a phone number or a numeric ID. Those compute nothing, and programs that
-	// read an export expect them as they are.
+	// numberPattern matches a phone number or a numeric ID. Those compute nothing, and programs
+	// that read an export expect them as they are.
 	numberPattern = regexp.MustCompile(`^[-+]\d+$`)
 )
 

@@ -329,7 +329,9 @@ func TestImportRejectsEndpointThatAnotherAccountHas(t *testing.T) {
 }
 
 func TestDescriptionMayHaveAnyCharactersButControls(t *testing.T) {
-	for text, wantValid := range map[string]bool{"山田\u3000太郎": true, "علی\u200cرضا": true, "a\nb": false} {
+	for text, wantValid := range map[string]bool{
+		"山田\u3000太郎": true, "علی\u200cرضا": true, "a\nb": false,
+	} {
 		if fields := (Update{Description: &text}).invalidFields(); (len(fields) == 0) != wantValid {
 			t.Errorf("%q: got %v, want valid: %v", text, fields, wantValid)
 		}

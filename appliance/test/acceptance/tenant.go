@@ -73,6 +73,8 @@ func (v *TenantVendor) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		v.Requests[token] = append(v.Requests[token], r)
 	}
 	v.mu.Unlock()
+	// For the error, see https://github.com/facebook/facebook-python-business-sdk/issues/528.
+	proof := req.URL.Query().Get("appsecret_proof")
 	switch {
 	case status < 0:
 		<-req.Context().Done()
@@ -84,10 +86,9 @@ func (v *TenantVendor) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		RespondJSON(w, status, `{"code":21611,"message":"The queue of this number is full"}`)
 	case status != 0:
 		w.WriteHeader(status)
-	case req.URL.Query().Has("appsecret_proof") && // see Meta's "Secure Graph API Calls"
-		"sha256="+req.URL.Query().Get("appsecret_proof") != fakes.HubSignature(ReplySecret, []byte(token)):
-		RespondJSON(w, 400, `{"error":{"message":"Invalid appsecret_proof provided in the API argument",`+
-			`"type":"GraphMethodException","code":100}}`)
+	case proof != "" && "sha256="+proof != fakes.HubSignature(ReplySecret, []byte(token)):
+		RespondJSON(w, 400, `{"error":{"type":"GraphMethodException","code":100,`+
+			`"message":"Invalid appsecret_proof provided in the API argument"}}`)
 	case isMeta && token != "TOKEN-"+r.From && token != ReplySecret:
 		RespondJSON(w, 400, `{"error":{"message":"Unsupported request","code":100,"error_subcode":33}}`)
 	case req.Method == http.MethodGet:

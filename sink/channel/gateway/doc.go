@@ -4,7 +4,7 @@
 //
 // A request combines the operator's token with text that customers supply, so that text must never
 // be able to change the structure of the request. The host is fixed, and Settings.Validate rejects
-// any template that could emit customer text unescaped. A multipart body needs no escaping function.
+// any template that could emit customer text unescaped. A multipart body needs no escaping.
 // The token, the URL path and header values are redacted from everything that this package returns,
 // even if the provider echoes them.
 //

@@ -46,7 +46,8 @@ func (m *multipartBody) markValues(list *parse.ListNode, isConstant map[string]b
 		case *parse.RangeNode:
 			branch = n.BranchNode
 		case *parse.ActionNode:
-			isValue := escapeContext{}.mayContainUnescapedText(n.Pipe) && !isConstant[n.Pipe.String()]
+			isValue := escapeContext{}.mayContainUnescapedText(n.Pipe) &&
+				!isConstant[n.Pipe.String()]
 			for _, variable := range n.Pipe.Decl {
 				wasConstant, isKnown := isConstant[variable.String()]
 				isConstant[variable.String()] = !isValue && (wasConstant || !isKnown)
@@ -76,7 +77,8 @@ func (m *multipartBody) assemble(contentType, output string) (string, []byte) {
 
 	skeleton := pieces[0] // the output so far, with a placeholder for each value
 	for i := 1; i < len(pieces); i += 2 {
-		pieces[i] = escapeInPart(skeleton[max(strings.LastIndex(skeleton, delimiter), 0):], pieces[i])
+		partStart := max(strings.LastIndex(skeleton, delimiter), 0)
+		pieces[i] = escapeInPart(skeleton[partStart:], pieces[i])
 		skeleton += "\x00" + pieces[i+1]
 	}
 

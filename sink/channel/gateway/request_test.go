@@ -114,7 +114,8 @@ func TestTextStaysInItsMultipartField(t *testing.T) {
 			if got := readParts(t, r); !slices.Equal(got, []string{"form-data; name=text|" + text}) {
 				t.Errorf("%q with %q: got %q", body, text, got)
 			}
-			if keepsBoundary := strings.HasPrefix(string(r.body), "--b\r\n"); keepsBoundary == strings.Contains(text, "--b") {
+			keepsBoundary := strings.HasPrefix(string(r.body), "--b\r\n")
+			if keepsBoundary == strings.Contains(text, "--b") {
 				t.Errorf("%q: the boundary must change only if the text has it, but got %q", text, r.body)
 			}
 		}
