@@ -1,8 +1,11 @@
 package sink
 
 import (
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/nyaruka/phonenumbers"
 )
 
 func TestAllowedCountriesTellApartCountriesThatShareCallingCode(t *testing.T) {
@@ -31,5 +34,54 @@ func TestAllowedCountriesTellApartCountriesThatShareCallingCode(t *testing.T) {
 		if violation := AllowedCountries(nil).Check(to); violation != "" {
 			t.Errorf("%s without a list: %s", to, violation)
 		}
+	}
+}
+
+func TestSMSToCostlyNumberNeedsItsPrefix(t *testing.T) {
+	for _, c := range []struct {
+		list            AllowedCountries
+		allowed, barred string
+	}{
+		// No country has the area code 999 yet, and Germany has no numbers that begin with 014.
+		{nil, "+4915112345678 +4930123456 +12015550123 +18005550100 +19995550123 +4914012345678",
+			"+881612345678 +870773123456 +8821612345678 +88299123456789 +979123456789 " +
+				"+19002345678 +449012345678 +499001234567 +33891123456"},
+		{AllowedCountries{"US", "DE"}, "+12015550123", "+19002345678 +499001234567 +881612345678"},
+		{AllowedCountries{"+8816"}, "+881612345678 +33612345678", "+881812345678 +19002345678"},
+		{AllowedCountries{"US", "+8816", "+1900"}, "+881612345678 +19002345678", "+33612345678"},
+	} {
+		for _, to := range strings.Fields(c.allowed) {
+			if violation := c.list.CheckSMS(to); violation != "" {
+				t.Errorf("%s with %q: %s", to, c.list, violation)
+			}
+		}
+		for _, to := range strings.Fields(c.barred) {
+			if c.list.CheckSMS(to) == "" {
+				t.Errorf("%s is allowed with %q", to, c.list)
+			}
+		}
+	}
+}
+
+func TestSMSMayGoToMobileAndLandlineNumbersOfEveryCountry(t *testing.T) {
+	for country := range phonenumbers.GetSupportedRegions() {
+		for _, kind := range []phonenumbers.PhoneNumberType{phonenumbers.MOBILE, phonenumbers.FIXED_LINE} {
+			number := phonenumbers.GetExampleNumberForType(country, kind)
+			if number == nil {
+				continue // the country has no such numbers
+			}
+			to := phonenumbers.Format(number, phonenumbers.E164)
+			if violation := AllowedCountries(nil).CheckSMS(to); violation != "" {
+				t.Errorf("%s in %s: %s", to, country, violation)
+			}
+		}
+	}
+}
+
+func TestCallingCodeOfCountryIsNoValidPrefix(t *testing.T) {
+	valid := AllowedCountries{"DE", "+8816", "+870", "+1900", "+49900"}
+	invalid := AllowedCountries{"+1", "+49", "+353", "+88", "+", "8816", "+881 6", "+0881", "de", ""}
+	if got := slices.Concat(valid, invalid).Invalid(); !slices.Equal(got, invalid) {
+		t.Errorf("got %q, want %q", got, invalid)
 	}
 }

@@ -40,8 +40,9 @@ var meaningByErrorCode = map[string]string{
 	"channel_timeout":        "The provider or receiver did not respond in time.",
 	"channel_unavailable":    "The provider or receiver is unreachable or failing, or its settings are unusable.",
 	"complaint":              "The recipient reported the email as spam.",
-	"country_not_allowed":    "The number is outside the provider's [allowed countries](sms.md#allowed-countries).",
-	"delivery_failed":        "The provider reported a failure without a known cause.",
+	"country_not_allowed": "The number is outside the provider's [allowed countries](sms.md#allowed-countries), " +
+		"or is a [satellite or premium-rate number](sms.md#satellite-and-premium-rate-numbers).",
+	"delivery_failed":        "The provider reported a failure without a known cause, or the message expired in its queue.",
 	"endpoint_disabled":      "The webhook endpoint is disabled.",
 	"expired":                "The message was not sent within its [time to live](#retry-schedule-and-expiration).",
 	"from_not_allowed":       "The account may not use the email's `from` address.",

@@ -109,8 +109,10 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 // Send renders the request for a message, sends it, and classifies the response.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r := &d.Record
-	if err := c.settings.AllowedCountries.CheckDelivery(&r.Message); err != nil {
-		return sink.SendResult{}, err
+	if c.settings.TakesPhoneNumbers() {
+		if err := c.settings.AllowedCountries.CheckDelivery(&r.Message); err != nil {
+			return sink.SendResult{}, err
+		}
 	}
 	// The API has checked this, but the templates may have changed since.
 	if len(dataOf(&r.Message)) > 0 && !c.content.hasData {

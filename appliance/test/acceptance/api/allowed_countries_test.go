@@ -100,3 +100,58 @@ func testAllowedCountries(t *testing.T, channel, settings string) {
 		t.Errorf("the number is suppressed: %s", list)
 	}
 }
+
+func TestSMSGoesToCostlyNumberOnlyIfItsPrefixIsListed(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const iridium, premium, french = "+881612345678", "+19002345678", "+33612345678"
+		var requests atomic.Int32
+		vendor := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			requests.Add(1)
+			acceptance.RespondJSON(w, 201, `{"sid": "SM1"}`)
+		}))
+		tokenFile := filepath.Join(t.TempDir(), "token")
+		must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
+		configWith := func(list string) string {
+			return fmt.Sprintf("providers: {a: {preset: twilio, per_second: 100, url: %q, token_file: %q, "+
+				"allow_cidrs: [127.0.0.1/32], username: u, from: f, allowed_countries: %s}}", vendor.URL, tokenFile, list)
+		}
+		n, file := appliancetest.StartWithoutFileWatch(t, configWith("[]"))
+		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Providers: &[]string{"a"}})
+		must(t, "give the account its provider", err)
+		wantRejection := func(to string) {
+			t.Helper()
+			for _, channel := range []string{"sms", "http"} {
+				status, text := n.Request("POST", "/v1/messages",
+					fmt.Sprintf(`{"channel": %q, "to": %q, "body": "Hi"}`, channel, to))
+				if status != 422 || !strings.Contains(text, "allowed_countries") {
+					t.Fatalf("%s to %s: got %d %s, want 422 with the setting", channel, to, status, text)
+				}
+			}
+			if _, err := n.Admin.TestProvider(t.Context(), "a", to); err == nil {
+				t.Errorf("the provider test went to %s", to)
+			}
+		}
+		wantRejection(iridium)
+		wantRejection(premium)
+
+		file.Write(configWith("[+8816]"))
+		n.ReloadConfig()
+		wantRejection(premium)
+		for _, to := range []string{iridium, french} {
+			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "sms", "to": to, "body": "Hi"}), "sent")
+		}
+		waiting := n.MustSubmit(map[string]any{"channel": "sms", "to": iridium, "body": "Hi",
+			"send_at": time.Now().Add(20 * time.Second)})
+
+		file.Write(configWith("[US]"))
+		n.ReloadConfig()
+		wantRejection(premium)
+		if v := n.WaitForStatus(waiting, "failed"); v.Error.Code != "country_not_allowed" {
+			t.Errorf("the waiting message is %+v", v)
+		}
+		if got := requests.Load(); got != 2 {
+			t.Errorf("the vendor got %d requests, want 2", got)
+		}
+	})
+}
