@@ -16,11 +16,16 @@ type ProviderService interface {
 	List(account message.AccountID) []ProviderView
 	// Get returns one of these providers.
 	Get(account message.AccountID, name string) (_ ProviderView, found bool)
-	// Put replaces all of the account's values for the provider. The keys are the names in
-	// ProviderView.AccountSettings.
-	Put(ctx context.Context, account message.AccountID, name string, values map[string]string) error
+	// Put replaces all of the account's values for the provider.
+	Put(ctx context.Context, account message.AccountID, name string, s ProviderSettings) error
 	// Remove deletes the account's values for the provider, if it has any.
 	Remove(ctx context.Context, account message.AccountID, name string) error
+}
+
+// ProviderSettings is what an account supplies for a provider; see openapi.yaml.
+type ProviderSettings struct {
+	Values    map[string]string `json:",embed"`     // by the names in ProviderView.AccountSettings
+	PerSecond *int              `json:"per_second"` // nil means the provider's rate
 }
 
 // Values of ProviderView.State.
@@ -42,6 +47,7 @@ type ProviderView struct {
 	Username      string            `json:"username,omitzero"`
 	From          string            `json:"from,omitzero"`
 	PhoneNumberID string            `json:"phone_number_id,omitzero"`
+	PerSecond     int               `json:"per_second,omitzero"`
 	UpdatedAt     message.Timestamp `json:"updated_at,omitzero"`
 	ReplyURL      string            `json:"reply_url,omitzero"` // a secret
 
@@ -97,8 +103,8 @@ func (a *API) findProviderToChange(req *apiRequest, verb string) (name string, _
 }
 
 func (a *API) putProviderSettings(req *apiRequest) error {
-	var values map[string]string
-	size, err := req.readJSON(&values)
+	var settings ProviderSettings
+	size, err := req.readJSON(&settings)
 	if err != nil {
 		return err
 	}
@@ -107,7 +113,7 @@ func (a *API) putProviderSettings(req *apiRequest) error {
 		return err
 	}
 	err = a.admission.withStorageQuota(req, size, func() error {
-		return a.cfg.Providers.Put(req.r.Context(), req.accountID(), name, values)
+		return a.cfg.Providers.Put(req.r.Context(), req.accountID(), name, settings)
 	})
 	if err != nil {
 		return fmt.Errorf("replace provider settings: %w", err)

@@ -14,7 +14,8 @@ import (
 func (a *AccessControl) PutProviderSettings(
 	ctx context.Context, cmd account.PutProviderSettings,
 ) error {
-	cmd.Settings.Revision, cmd.Settings.UpdatedAt = rand.Text()[:16], wallClock()
+	cmd.Settings.Revision = account.RevisionWithRate(rand.Text()[:16], cmd.PerSecond)
+	cmd.Settings.UpdatedAt = wallClock()
 	return a.state.executeCommand(ctx, "put_provider_settings", cmd)
 }
 

@@ -1287,8 +1287,11 @@ type Provider struct {
 	Name string `json:"name"`
 
 	// NeedsPlatformKey Only a platform key may change the settings, because all accounts use the operator's token.
-	NeedsPlatformKey bool   `json:"needs_platform_key,omitempty,omitzero"`
-	PhoneNumberID    string `json:"phone_number_id,omitempty,omitzero"`
+	NeedsPlatformKey bool `json:"needs_platform_key,omitempty,omitzero"`
+
+	// PerSecond The account's own rate, if it has set one.
+	PerSecond     int    `json:"per_second,omitempty,omitzero"`
+	PhoneNumberID string `json:"phone_number_id,omitempty,omitzero"`
 
 	// ReplyURL The URL to enter at an SMS provider for incoming messages. Keep it secret. To revoke it, remove the settings and set them again.
 	ReplyURL string `json:"reply_url,omitempty,omitzero"`
@@ -1339,6 +1342,9 @@ type ProviderSettings struct {
 
 	// From For an HTTP provider, the sender's number or name.
 	From string `json:"from,omitempty,omitzero"`
+
+	// PerSecond The rate of the account's number: SMS segments a second for Twilio, and otherwise messages. Without it, the operator's rate for the provider applies.
+	PerSecond int `json:"per_second,omitempty,omitzero"`
 
 	// PhoneNumberID For WhatsApp.
 	PhoneNumberID string `json:"phone_number_id,omitempty,omitzero"`

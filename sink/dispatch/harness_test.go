@@ -233,6 +233,7 @@ type fakePolicy struct {
 }
 
 func (fakePolicy) AccountWeight(string) int                      { return 1 }
+func (fakePolicy) AccountRate(sink.Route) int                    { return 0 }
 func (fakePolicy) IsDestinationPaused(sink.Route) bool           { return false }
 func (p fakePolicy) IsDestinationForgotten(*message.Record) bool { return p.isForgotten }
 

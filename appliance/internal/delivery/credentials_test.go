@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/test/testenv/fakes"
 	"forebay/appliance/test/testenv/rafttest"
 	"forebay/appliance/test/testenv/sim"
+	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
@@ -74,7 +75,7 @@ func TestAccountCanClaimOnlyNumbersThatNobodyElseCanUse(t *testing.T) {
 			wantOwner message.AccountID
 		}{{"1", "ann"}, {"9", ""}, {"2", "eve"}} {
 			values := map[string]string{"phone_number_id": c.number, "access_token": "token"}
-			err := providers.Put(t.Context(), "eve", "own", values)
+			err := providers.Put(t.Context(), "eve", "own", httpapi.ProviderSettings{Values: values})
 			owner := cluster.Access.OwnerOfNumber(c.number)
 			if owner != c.wantOwner || (err == nil) != (owner == "eve") {
 				t.Errorf("number %s: got the owner %q and %v, want %q", c.number, owner, err, c.wantOwner)
@@ -103,7 +104,8 @@ func TestNumberCannotBeClaimedWhileTheAppSecretIsUnreadable(t *testing.T) {
 		byName := providers.router.ActiveChannels.Load().providers
 		byName["own"] = config.Provider{Channel: "whatsapp", AccountSettings: byName["own"].AccountSettings}
 
-		err := providers.Put(t.Context(), "ann", "own", map[string]string{"phone_number_id": "1", "access_token": "t"})
+		values := map[string]string{"phone_number_id": "1", "access_token": "t"}
+		err := providers.Put(t.Context(), "ann", "own", httpapi.ProviderSettings{Values: values})
 		if p, ok := errors.AsType[*problem.Problem](err); !ok || p.Code != problem.Unavailable {
 			t.Errorf("got %v, want the problem unavailable", err)
 		}

@@ -846,8 +846,8 @@ export interface paths {
         get: operations["getProvider"];
         /**
          * Set the account's settings for a provider
-         * @description The body must have exactly the settings that the provider lists in `account_settings`, and replaces all earlier
-         *     values. Waiting messages use the new values at once. For WhatsApp, Forebay first asks Meta whether the access
+         * @description The body has the settings that the provider lists in `account_settings`, and optionally `per_second`. It replaces
+         *     all earlier values. Waiting messages use the new values at once. For WhatsApp, Forebay first asks Meta whether the access
          *     token can read the phone number. If another account has that number, it keeps it while its own token can too.
          *     The token must belong to the provider's Meta app, whose secret verifies the delivery reports.
          */
@@ -1879,6 +1879,8 @@ export interface components {
             username?: string;
             from?: string;
             phone_number_id?: string;
+            /** @description The account's own rate, if it has set one. */
+            per_second?: number;
             updated_at?: components["schemas"]["Time"];
             /** @description The URL to enter at an SMS provider for incoming messages. Keep it secret. To revoke it, remove the settings and set them again. */
             reply_url?: string;
@@ -1910,6 +1912,8 @@ export interface components {
             phone_number_id?: string;
             /** @description For WhatsApp. Write-only. */
             access_token?: string;
+            /** @description The rate of the account's number: SMS segments a second for Twilio, and otherwise messages. Without it, the operator's rate for the provider applies. */
+            per_second?: number;
         };
         EventTypeList: {
             data: components["schemas"]["EventType"][];

@@ -40,6 +40,7 @@ type Channel struct {
 	login         *serviceAccount // nil without a service account
 	// unescapedSettings lists the account settings that a template outputs without escaping.
 	unescapedSettings []string
+	mayBeTollFree     bool // cached result of Settings.mayBeTollFree
 }
 
 var _ sink.Channel = (*Channel)(nil)
@@ -86,7 +87,7 @@ func New(s Settings, dialer outbound.Dialer, pool *outbound.ConnectionPool) (*Ch
 
 	return &Channel{settings: s, templates: t, recipients: recipients, login: login,
 		wordsToRedact: s.wordsToRedact(), transport: transport, content: s.OptionalContent(),
-		unescapedSettings: s.findUnescapedAccountSettings(t)}, nil
+		unescapedSettings: s.findUnescapedAccountSettings(t), mayBeTollFree: s.mayBeTollFree()}, nil
 }
 
 // Close closes the idle connections. It must not be called while a Send is in flight.

@@ -33,10 +33,11 @@ const (
 	reportURLField   = ".ReportURL"
 )
 
-// reportOutcomes lists the outcomes of a rule for reports. None of them causes a retry, because the
-// provider has already charged for the message.
+// reportOutcomes lists the outcomes of a rule for reports. Only outcomeQueueFull causes a retry. In
+// the other cases, the provider may already have charged for the message, or it is too late.
 var reportOutcomes = []string{outcomeSent, outcomeDelivered, "failed", "failed_sender",
-	"failed_route", "failed_content", "opted_out", "suppress", "bounce", "unregistered"}
+	"failed_route", "failed_content", "opted_out", "suppress", "bounce", "unregistered",
+	outcomeQueueFull, "queue_expired"}
 
 // WantsReports reports whether the settings ask for delivery reports.
 func (s *Settings) WantsReports() bool {
@@ -95,6 +96,9 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 		case !slices.Contains(reportOutcomes, rule.Outcome):
 			problem = fmt.Sprintf("has the outcome %q; use one of %s",
 				rule.Outcome, strings.Join(reportOutcomes, ", "))
+		case rule.Outcome == outcomeQueueFull && (r.MessageIDPointer == "" || s.MessageIDPointer == ""):
+			problem = "causes a retry, so it needs id_pointer and reports.id_pointer, which tell " +
+				"the reports of different attempts apart"
 		default:
 			rule.Outcome = outcomeSent // valid for responses too
 			problem = rule.describeViolation()
@@ -147,3 +151,8 @@ func (s *ReportSettings) Classify(fields []byte) (report message.Report, ok bool
 	}
 	return report, true
 }
+
+var _ sink.ReportClassifier = (*Channel)(nil)
+
+// ClassifyReport implements sink.ReportClassifier. Only one of reportOutcomes is retryable.
+func (*Channel) ClassifyReport(*message.Failure) sink.Classification { return queueFull }

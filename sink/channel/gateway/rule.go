@@ -38,7 +38,10 @@ type ruleOutcome struct {
 	classification sink.Classification
 }
 
-const outcomeSent = "sent"
+const (
+	outcomeSent      = "sent"
+	outcomeQueueFull = "queue_full"
+)
 
 var ruleOutcomes = []ruleOutcome{
 	{outcomeSent, messageAccepted},
@@ -53,6 +56,8 @@ var ruleOutcomes = []ruleOutcome{
 	{"retry", providerProcessingFailure},
 	{"throttled_recipient", recipientRateLimited},
 	{"throttled_provider", providerRateLimited},
+	{outcomeQueueFull, queueFull},
+	{"queue_expired", expiredInQueue},
 	{"unauthorized", authFailure},
 	{"unknown", ambiguousResponse},
 }

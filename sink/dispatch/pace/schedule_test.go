@@ -14,12 +14,12 @@ import (
 func sendBacklog(rate float64, duration time.Duration, delays ...time.Duration) (starts []time.Time) {
 	throttle, start := Throttle{configuredRate: rate}, time.Unix(1e9, 0)
 	for now, timers := start, 0; now.Sub(start) < duration; {
-		if wait := throttle.waitTime(now, 0); wait > 0 {
+		if wait := throttle.waitTime(&Request{}, now); wait > 0 {
 			now = now.Add(wait + delays[timers%len(delays)])
 			timers++
 			continue
 		}
-		throttle.recordRequest(start, now, 1)
+		throttle.recordRequest(&Request{ReadyAt: start}, now, 1)
 		starts = append(starts, now)
 	}
 	return starts
@@ -51,10 +51,10 @@ func TestNoSecondHoldsMoreRequestsThanEvenSpacingAllows(t *testing.T) {
 
 func TestIdleTimeIsNotSavedUp(t *testing.T) {
 	throttle, now := Throttle{configuredRate: 10}, time.Unix(1e9, 0)
-	throttle.recordRequest(now, now, 1)
+	throttle.recordRequest(&Request{ReadyAt: now}, now, 1)
 	now = now.Add(time.Minute)
-	throttle.recordRequest(now, now, 1)
-	if wait, want := throttle.waitTime(now, 0), 100*time.Millisecond-TimerSlack; wait != want {
+	throttle.recordRequest(&Request{ReadyAt: now}, now, 1)
+	if wait, want := throttle.waitTime(&Request{}, now), 100*time.Millisecond-TimerSlack; wait != want {
 		t.Errorf("the next request waits %v, want %v", wait, want)
 	}
 }

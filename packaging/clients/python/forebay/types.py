@@ -203,6 +203,7 @@ _ProviderOptional = TypedDict("_ProviderOptional", {
     "error": ProviderError,
     "from": str,
     "needs_platform_key": bool,
+    "per_second": int,
     "phone_number_id": str,
     "reply_url": str,
     "since": str,

@@ -50,6 +50,8 @@ rules:
     pointer: /code
     values: [21611] # the sending number's queue at Twilio is full
     outcome: throttled_provider
+  - {status: 4xx, pointer: /code, values: [30001], outcome: queue_full}
+  - {status: 4xx, pointer: /code, values: [30036], outcome: queue_expired}
   - status: 4xx
     pointer: /code
     values:
@@ -81,6 +83,8 @@ reports:
       outcome: failed_sender
     - {pointer: /ErrorCode, values: [21408, 21612], outcome: failed_route}
     - {pointer: /ErrorCode, values: [30007], outcome: failed_content} # filtered as spam
+    - {pointer: /ErrorCode, values: [30001], outcome: queue_full}
+    - {pointer: /ErrorCode, values: [30036], outcome: queue_expired}
     - {pointer: /MessageStatus, values: [undelivered, failed, canceled], outcome: failed}
 # The fields: https://www.twilio.com/docs/messaging/guides/webhook-request
 # The keywords include those on which Twilio itself acts; see its support article 223134027.
