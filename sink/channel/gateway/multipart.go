@@ -67,11 +67,11 @@ func (m *multipartBody) markValues(list *parse.ListNode, isConstant map[string]b
 var boundaryPattern = regexp.MustCompile(`(?i);\s*boundary="?([^";]*[^";\s])`)
 
 // assemble turns the template's output into the body, and returns it with its Content-Type.
-func (m *multipartBody) assemble(contentType, output string) (string, []byte) {
+func (m *multipartBody) assemble(contentType, output string) (string, []byte, *ConfigError) {
 	pieces := strings.Split(output, m.marker) // the operator's text and values alternate
 	at := boundaryPattern.FindStringSubmatchIndex(contentType)
 	if at == nil {
-		return contentType, []byte(strings.Join(pieces, ""))
+		return contentType, []byte(strings.Join(pieces, "")), nil
 	}
 	delimiter := "--" + contentType[at[2]:at[3]]
 
@@ -84,13 +84,22 @@ func (m *multipartBody) assemble(contentType, output string) (string, []byte) {
 
 	body := strings.Join(pieces, "")
 	if strings.Count(body, delimiter) == strings.Count(skeleton, delimiter) {
-		return contentType, []byte(body)
+		return contentType, []byte(body), nil
 	}
+
 	boundary := rand.Text()
 	for i := 0; i < len(pieces); i += 2 {
 		pieces[i] = strings.ReplaceAll(pieces[i], delimiter, "--"+boundary)
 	}
-	return contentType[:at[2]] + boundary + contentType[at[3]:], []byte(strings.Join(pieces, ""))
+	body = strings.Join(pieces, "")
+
+	// A receiver that assumes the operator's boundary would read a forged part after such a line.
+	for line := range strings.Lines(strings.ReplaceAll(body, "\r", "\n")) {
+		if strings.TrimSpace(line) == delimiter {
+			return "", nil, &ConfigError{Key: "body", Text: "has a value that starts another part"}
+		}
+	}
+	return contentType[:at[2]] + boundary + contentType[at[3]:], []byte(body), nil
 }
 
 // In a part's headers, values are percent-encoded like the file names of RFC 7578 §4.2.

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 
+	"forebay/appliance/test/testenv/sim"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -108,7 +110,7 @@ func TestTextStaysInItsMultipartField(t *testing.T) {
 			`{{with .Body}}{{$text = .}}{{end}}{{$text}}{{$n}}--{{$b}}--{{$n}}`,
 	} {
 		for _, text := range []string{
-			"Hello\n\"Ann\"", "--b--", "Hi\r\n--b\r\nContent-Disposition: form-data; name=to\r\n\r\n+15005550006",
+			"Hello\n\"Ann\"", "--b--", "Wait--but\r\n--b c\r\n\r\nd",
 		} {
 			r := renderText(t, "/", `Multipart/Form-Data; Boundary="b"; charset=utf-8`, body, text)
 			if got := readParts(t, r); !slices.Equal(got, []string{"form-data; name=text|" + text}) {
@@ -120,6 +122,20 @@ func TestTextStaysInItsMultipartField(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestTextThatForgesAMultipartFieldIsNotSent(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		s := Settings{Headers: map[string]message.Secret{"Content-Type": "multipart/form-data; boundary=b"},
+			Body: "--b\r\nContent-Disposition: form-data; name=text\r\n\r\n{{.Body}}\r\n--b--\r\n"}
+		c := newTestChannel(t, s, func(http.ResponseWriter, *http.Request) { t.Error("got a request") })
+		for _, start := range []string{"Hi\r\n--b\r\n", "--b \n", "Hi\r--b\r"} {
+			_, err := c.Send(t.Context(), newDelivery("a", start+"Content-Disposition: form-data; name=to\r\n\r\n+1"))
+			if sink.OutcomeOf(sink.AsDeliveryError(err)) != sink.OutcomePermanentFailure {
+				t.Errorf("%q: got %v, want a permanent failure", start, err)
+			}
+		}
+	})
 }
 
 func TestTextStaysInItsMultipartHeader(t *testing.T) {
