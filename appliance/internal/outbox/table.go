@@ -307,6 +307,11 @@ func (t *table) handleError(err error) error {
 			"primary instead of a standby", err)
 	case loginFailed, !t.anyQuerySucceeded.Load() && isWrongDatabaseURL(err):
 		return configErrorf("%w; correct the database URL", err)
+	case postgres.IsUnverifiedPublicServer(err):
+		err = fmt.Errorf("%w; %s", err, postgres.PublicServerRemedy)
+		if !t.anyQuerySucceeded.Load() {
+			return configError{err}
+		}
 	case code == "42P01", code == "42703": // undefined_table, undefined_column
 		return configErrorf("%w; create the table using `forebay outbox --print-schema`", err)
 	case code == "42501": // insufficient_privilege

@@ -21,6 +21,7 @@ import (
 	"forebay/sink"
 	"forebay/sink/outbound"
 	"forebay/wal/compat"
+	"forebay/wal/message"
 )
 
 // Config configures a Store. New validates only the URL; the caller must validate the other fields.
@@ -105,10 +106,8 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 
 	if connCfg.RequireAuth == "" && !strings.Contains(c.URL, "sslmode=disable") &&
 		allowsRemotePlaintext(&connCfg.Config) {
-		// These settings allow a connection without TLS, so forbid plaintext password
-		// authentication. Otherwise an impostor server could obtain the password just by asking for
-		// it.
-		connCfg.RequireAuth = "!password"
+		// These settings allow a connection without TLS.
+		forbidPlaintextPassword(&connCfg.Config)
 	}
 
 	keepAlive := net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}
@@ -124,6 +123,28 @@ func (c Config) poolConfig() (*pgxpool.Config, error) {
 		return statementCanceler{conn}
 	}
 	return poolCfg, nil
+}
+
+// forbidPlaintextPassword keeps an impostor server from obtaining the password just by asking for
+// it. A server that applyDefaultSSLMode has verified may ask, as it may with verify-full.
+func forbidPlaintextPassword(c *pgconn.Config) {
+	const anyMethod, noPlaintextPassword = "", "!password"
+	c.RequireAuth = noPlaintextPassword
+	verify := c.AfterNetConnect
+	if verify == nil {
+		return
+	}
+
+	// pgx passes a copy of c, which the attempts to reach the various addresses share.
+	c.AfterNetConnect = func(
+		ctx context.Context, c *pgconn.Config, conn net.Conn,
+	) (net.Conn, error) {
+		c.RequireAuth = noPlaintextPassword
+		if _, isPublic := message.PublicIP(conn.RemoteAddr()); isPublic {
+			c.RequireAuth = anyMethod
+		}
+		return verify(ctx, c, conn)
+	}
 }
 
 func scanTimesInUTC(conn *pgx.Conn) {
