@@ -132,6 +132,38 @@ func TestOutboxSubmitsUrgentRowsWhileLowRowsWait(t *testing.T) {
 	})
 }
 
+// Two accounts of a platform copy the manual's examples, and have the same order number.
+func TestOutboxExampleAllowsSameOrderNumberInTwoAccounts(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		a := acceptance.NewOutboxApp(t, outbox.SchemaSQL, acceptance.WithCapture)
+		inserts := regexp.MustCompile(`(?s)INSERT INTO forebay_outbox .*?\);`).
+			FindAllString(acceptance.ReadManualPages(t, "outbox.md"), -1)
+		for _, sql := range inserts {
+			a.Exec("TRUNCATE forebay_outbox")
+			for _, name := range []string{"acme", "globex"} {
+				a.Exec(strings.NewReplacer("acme", name, "your order", name).Replace(sql))
+			}
+		}
+
+		// The rows of the last example are still there.
+		appliancetest.EnsureAccount(t, a.Node.Admin, "globex", "basic")
+		a.UsePlatformKey()
+		stop := a.RunPoller(a.Node.URL)
+		a.AwaitNoRows("true")
+		stop()
+
+		var got []string
+		for _, row := range a.StopAndReadMessages() {
+			got = append(got, row.Body)
+		}
+		slices.Sort(got)
+		if want := []string{"Thank you for acme.", "Thank you for globex."}; !slices.Equal(got, want) {
+			t.Errorf("the node has %q, want %q", got, want)
+		}
+	})
+}
+
 // Neither a permanently rejected outbox row nor the rows of a rate-limited account may block later
 // rows.
 func TestOutboxIsNotBlockedByInvalidOrThrottledRows(t *testing.T) {

@@ -86,6 +86,10 @@ func TestTutorialBuildsExampleApplication(t *testing.T) {
 		s.awaitOutput("unsigned: 401")
 	}
 
+	// Another account has an invoice with the same number.
+	s.enter("node record-payment.js nw-other 4711 990; echo second payment: $?")
+	s.awaitOutput("second payment: 0")
+
 	s.enter("node --env-file=.env --input-type=module -e '" + printFallbacks + "'")
 	s.awaitOutput("SMS: canceled sent canceled sent")
 }
