@@ -124,6 +124,9 @@ func TestAccessCheckOfSubmissionDoesNotAllocate(t *testing.T) {
 	}
 	authentication := testing.AllocsPerRun(100, func() { f.admission.authenticate(req.r) })
 	total := testing.AllocsPerRun(100, func() {
+		if p := f.limits.Load().checkCredentialIsEncrypted(req); p != nil {
+			t.Error(p)
+		}
 		if _, err := f.admission.authenticateAndCheckAccess(req); err != nil {
 			t.Error(err)
 		}

@@ -70,6 +70,9 @@ func (a *admissionController) authorize(req *apiRequest) (err error) {
 	if req.isWrite() && a.isDraining() {
 		return message.ErrClosed
 	}
+	if p := a.limits.Load().checkCredentialIsEncrypted(req); p != nil {
+		return p
+	}
 	if req.principal, err = a.authenticateAndCheckAccess(req); err != nil {
 		return err
 	}

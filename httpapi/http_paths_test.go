@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -12,6 +13,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -211,6 +213,8 @@ type pausableListener struct {
 	// sourceIPs maps a client's in-memory address to the IP address that the listener reports for
 	// that client. It is guarded by acceptSemaphore.
 	sourceIPs map[string]net.IP
+	// defaultSourceIP, if set, is reported for all other clients. It is guarded in the same way.
+	defaultSourceIP net.IP
 }
 
 func (l *pausableListener) Accept() (net.Conn, error) {
@@ -219,7 +223,11 @@ func (l *pausableListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	defer l.pause()()
-	if ip, ok := l.sourceIPs[conn.RemoteAddr().String()]; ok {
+	ip, ok := l.sourceIPs[conn.RemoteAddr().String()]
+	if !ok {
+		ip = l.defaultSourceIP
+	}
+	if ip != nil {
 		return remoteAddrConn{conn.(halfCloser), &net.TCPAddr{IP: ip, Port: conn.RemoteAddr().(*net.TCPAddr).Port}}, nil
 	}
 	return conn, nil
@@ -238,6 +246,14 @@ type remoteAddrConn struct {
 }
 
 func (c remoteAddrConn) RemoteAddr() net.Addr { return c.remote }
+
+// SyscallConn lets the event loop take a real connection.
+func (c remoteAddrConn) SyscallConn() (syscall.RawConn, error) {
+	if socket, ok := c.halfCloser.(syscall.Conn); ok {
+		return socket.SyscallConn()
+	}
+	return nil, errors.ErrUnsupported
+}
 
 // serve starts the fixture's server if it is not running yet, and returns the server's address. The
 // server is closed when the test ends.

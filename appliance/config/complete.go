@@ -25,6 +25,7 @@ func (c Config) WithDerivedFields() Config {
 	c.HTTP.AllowHTTP = c.Channels.Webhook.AllowHTTP
 	c.HTTP.ExtraEmailHeaders = c.Channels.EmailHeaders
 	c.HTTP.HasPublicURL = c.HTTP.PublicURL != ""
+	c.HTTP.HasHTTPSPublicURL = c.HTTP.isPublicURLHTTPS()
 
 	c.Buffer.PrefetchBytes = int64(budget.WALPrefetch)
 	// Subtract an eighth because not every table is full. The value 0 would mean no limit.

@@ -16,6 +16,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
@@ -155,10 +156,11 @@ func authenticatePeer(r *http.Request, _ Operation) (caller, error) {
 // authenticateToken authenticates admin requests that arrive over TCP, where operators identify
 // themselves with a token or a session cookie.
 func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, error) {
-	var err error
 	operators := h.cfg.Directory.Operators()
 	c, identified := h.identifyCaller(operators, r)
+	err := h.checkConnectionIsEncrypted(r)
 	switch {
+	case err != nil: // also without a token, because a 401 would make the client send one
 	case len(operators) == 0:
 		err = problem.New(problem.Forbidden,
 			"no tokens exist yet; run `forebay token create NAME` on the server to create one")
@@ -170,6 +172,19 @@ func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, erro
 		err = problem.New(problem.Forbidden, "this token "+describeRole(c.role))
 	}
 	return c, err
+}
+
+// checkConnectionIsEncrypted returns an error if r has crossed a public network in clear text.
+// http.public_url makes no difference, because it does not lead to the ops listener.
+func (h *Handler) checkConnectionIsEncrypted(r *http.Request) error {
+	peer, isExposed := wire.PublicCleartextPeer(nil, r)
+	if !isExposed || h.cfg.IsTrustedProxy(peer) {
+		return nil
+	}
+	return problem.New(problem.Forbidden, "the request arrived without TLS from the public "+
+		"address "+peer.String()+", so others may have read any token in it; set "+
+		"http.ops_tls_cert_file and ops_tls_key_file, or add a proxy that ends TLS to "+
+		"http.trusted_proxies")
 }
 
 // describeRole describes the role's permissions, in a phrase that is meant to follow the words

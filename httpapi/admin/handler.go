@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -30,6 +31,8 @@ type Config struct {
 	// *problem.Problem. It returns all other errors unchanged.
 	ToClientError func(error) error
 	AuditLog      *AuditLog
+	// IsTrustedProxy reports whether an address is currently in http.trusted_proxies.
+	IsTrustedProxy func(netip.Addr) bool
 
 	Monitor    Monitor
 	Gatherer   prometheus.Gatherer // for /metrics

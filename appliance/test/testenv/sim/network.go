@@ -12,9 +12,10 @@ import (
 	"syscall"
 )
 
-// Network is an in-memory network of named hosts. All hosts have the address 127.0.0.1 and share
-// one set of ports. A host's name is used only to select the host when injecting a fault. Data
-// arrives without delay.
+// Network is an in-memory network of named hosts. All hosts listen on 127.0.0.1 and share one set
+// of ports. A host's name is used only to select the host when injecting a fault. A host whose name
+// is an IP address connects from that address, and any other from 127.0.0.1. Data arrives without
+// delay.
 type Network struct {
 	realTimeCalls chan func() // see RunOnRealTime
 
@@ -216,6 +217,9 @@ func (h Host) DialContext(ctx context.Context, network, address string) (net.Con
 func (n *Network) connect(from, to string, addr net.Addr) (client, server *conn) {
 	n.lastSourcePort++
 	source := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1024 + n.lastSourcePort%64_000}
+	if ip := net.ParseIP(from); ip != nil {
+		source.IP = ip
+	}
 	client = &conn{network: n, host: from, addr: source, stateChanged: sync.NewCond(&n.mu)}
 	server = &conn{network: n, host: to, addr: addr, stateChanged: sync.NewCond(&n.mu)}
 	client.peer, server.peer = server, client
