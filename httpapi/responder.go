@@ -137,6 +137,10 @@ var problemsBySentinelError = []struct {
 	{message.ErrAccountMismatch, problem.Forbidden, 0,
 		"This key cannot access the account in the Forebay-Account header. Omit the header when " +
 			"you use an account's own key."},
+	{message.ErrAPIKeyExpired, problem.Unauthenticated, 0,
+		"The API key has expired. Ask for a new one."},
+	{message.ErrAPIKeyReplaced, problem.Unauthenticated, 0,
+		"The API key was replaced by a rotation. Use the key that POST /v1/keys/rotate returned."},
 	{message.ErrUnknownAPIKey, problem.Unauthenticated, 0, unauthenticatedDetail},
 	{message.ErrIdempotencyInProgress, problem.InProgress, time.Second,
 		"The original request with this Idempotency-Key is still in progress."},

@@ -61,6 +61,33 @@ func TestRotatedSecretsInheritAPIKeyScopeExpiryAndRevocation(t *testing.T) {
 	})
 }
 
+func TestReplacedSecretIsToldSoAfterGracePeriod(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		oldKey := node.createAccountsWithKeys(t, 1)[0]
+		id, secret, isTest, _ := account.ParseKey(oldKey)
+		hash, newKey := account.GenerateSecret(id, isTest)
+		rotation := account.RotateKeySecret{ID: id, OldHash: account.HashSecret(secret), NewHash: hash,
+			At: time.Now().Add(time.Minute - account.RotationGracePeriod)}
+		if err := node.Access.state.executeCommand(t.Context(), "replace_secret", rotation); err != nil {
+			t.Fatal(err)
+		}
+
+		want := func(apiKey string, want error) {
+			t.Helper()
+			if _, err := node.Authenticate(apiKey, noAccountName); err != want {
+				t.Errorf("got %v, want %v", err, want)
+			}
+		}
+		want(oldKey, nil)
+		time.Sleep(time.Minute)
+		want(oldKey, message.ErrAPIKeyReplaced)
+		want(oldKey[:len(oldKey)-8]+"aaaaaaaa", message.ErrUnknownAPIKey)
+		want(newKey, nil)
+	})
+}
+
 // Repeating CreateKey with the same idempotency key returns the same API key, but without the API
 // key's plaintext. Reusing the idempotency key with other parameters is rejected.
 func TestAPIKeyCreationIsIdempotent(t *testing.T) {

@@ -67,6 +67,24 @@ func (k *Key) VerifySecret(secret string, now time.Time) bool {
 	return match == 1 && k.IsActive(now)
 }
 
+// ExplainRejection returns the error for a secret that VerifySecret has rejected. Only a secret of
+// the key learns that its time is up. A revoked key's secrets learn nothing, because they may have
+// been stolen.
+func (k *Key) ExplainRejection(secret string, now time.Time) error {
+	hash, match := HashSecret(secret), 0
+	for _, s := range k.Secrets {
+		match |= subtle.ConstantTimeCompare(hash[:], s.Hash[:])
+	}
+
+	switch {
+	case match == 0, !k.RevokedAt.IsZero():
+		return message.ErrUnknownAPIKey
+	case !k.IsActive(now):
+		return message.ErrAPIKeyExpired
+	}
+	return message.ErrAPIKeyReplaced
+}
+
 // IsActive reports whether the key is neither revoked nor expired at now.
 func (k *Key) IsActive(now time.Time) bool {
 	return k.RevokedAt.IsZero() && (k.ExpiresAt.IsZero() || now.Before(k.ExpiresAt))

@@ -20,6 +20,9 @@ var (
 
 	ErrUnknownAPIKey   = errors.New("unknown API key") // also returned for a revoked key
 	ErrAccountMismatch = errors.New("API key belongs to a different account")
+	// ErrAPIKeyExpired and ErrAPIKeyReplaced wrap ErrUnknownAPIKey. They need the right secret.
+	ErrAPIKeyExpired  = fmt.Errorf("%w: it has expired", ErrUnknownAPIKey)
+	ErrAPIKeyReplaced = fmt.Errorf("%w: a rotation has replaced it", ErrUnknownAPIKey)
 	// ErrStoreBusy, ErrDiskStalled and ErrCommitTimeout wrap ErrUnavailable.
 	ErrStoreBusy   = fmt.Errorf("too many concurrent store requests: %w", ErrUnavailable)
 	ErrDiskStalled = fmt.Errorf("disk is not responding; no messages are accepted until it "+

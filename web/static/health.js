@@ -76,6 +76,7 @@ const headlines = {
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
   cluster_full: () => "The cluster is running out of space for endpoints.",
   backup_failing: () => "Backups are not being made.",
+  key_expiring: (status, alert) => "The API key " + alert.subject + " must be replaced.",
   certificate_expiring: () => "A certificate is about to expire.",
   clock_skew: (status, alert) =>
     "The clock of " +

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/appliance/config"
+	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/roster"
 	"forebay/sink"
@@ -332,6 +333,15 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"backup is overdue", func(s *Status) {
 			s.Backups = BackupStatus{LastSavedAt: testNow.Add(-48 * time.Hour), OverdueAt: testNow.Add(-time.Hour)}
 		}, "backup_failing", "warning", "node 1", "overdue. Its last backup is from 22 November 2026"},
+		{"API key expires", func(s *Status) {
+			s.ExpiringKeys.Count = 1
+			key := account.ExpiringKey{ID: "k", Account: "acme", ExpiresAt: testNow.Add(time.Hour)}
+			s.ExpiringKeys.Earliest = []account.ExpiringKey{key}
+		}, "key_expiring", "warning", "k", "of account acme is in use, and expires on 24 November 2026, 13:00 UTC."},
+		{"platform key has expired", func(s *Status) {
+			s.ExpiringKeys.Count = 12
+			s.ExpiringKeys.Earliest = []account.ExpiringKey{{ID: "k", IsPlatformKey: true, ExpiresAt: testNow}}
+		}, "key_expiring", "warning", "k", "expired on 24 November 2026, 12:00 UTC. It is one of 12 such keys"},
 		{"certificate expires in 10 days", func(s *Status) {
 			s.Raft.CertExpiresAt = testNow.Add(10 * 24 * time.Hour)
 		}, "certificate_expiring", "warning", "", "4 December 2026"},

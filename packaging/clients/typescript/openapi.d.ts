@@ -2813,7 +2813,7 @@ export interface components {
                 "application/problem+json": components["schemas"]["Problem"];
             };
         };
-        /** @description The API key is missing, unknown or revoked. */
+        /** @description The API key is missing, unknown or revoked, has expired, or was replaced by a rotation. */
         Unauthenticated: {
             headers: {
                 "WWW-Authenticate": "Bearer";
