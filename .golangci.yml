@@ -178,6 +178,7 @@ linters:
             - forebay/sink/anomaly
             - forebay/sink/coalesce
             - forebay/sink/dispatch/pace
+            - forebay/sink/dispatch/unexplained
             - forebay/sink/outbound
             - forebay/sink/retry
         public-api:

@@ -28,6 +28,16 @@ import (
 func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 	testenv.SkipIfShort(t)
 	testenv.SkipIfRace(t, testenv.TooSlowToRace)
+	checkRejectionsDelayNothing(t, false)
+}
+
+func TestRejectionsDoNotDelayOtherMessagesAtProviderOfUnknownSize(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
+	checkRejectionsDelayNothing(t, true)
+}
+
+func checkRejectionsDelayNothing(t *testing.T, mayBeSmall bool) {
 	const s, m = time.Second, time.Minute
 	const email, sms = message.ChannelEmail, message.ChannelHTTP
 	var (
@@ -133,6 +143,7 @@ func TestRejectionsDoNotDelayOtherMessages(t *testing.T) {
 			t.Parallel()
 			traffic := trafficSimulation{
 				channel: c.channel, duration: 10 * m, messages: generateMessages(10*m, c.streams), provider: c.provider,
+				mayBeSmall: mayBeSmall,
 			}
 			traffic.run(t)
 			var longestWait time.Duration

@@ -61,11 +61,12 @@ type providerFunc func(m *trackedMessage, now time.Duration) *sink.DeliveryError
 type trafficSimulation struct {
 	// Channel is the channel of the simulated messages. Recipients are grouped by domain only if it
 	// is the email channel.
-	channel   message.Channel
-	duration  time.Duration
-	messages  []*trackedMessage
-	provider  providerFunc
-	restartAt time.Duration // when the dispatcher is replaced by a new one; 0 means never
+	channel    message.Channel
+	duration   time.Duration
+	messages   []*trackedMessage
+	provider   providerFunc
+	mayBeSmall bool          // see dispatch.ChannelSettings; only for message.ChannelHTTP
+	restartAt  time.Duration // when the dispatcher is replaced by a new one; 0 means never
 	// inspectAtEnd, if not nil, is called at the end of the run, while the dispatcher is still
 	// running.
 	inspectAtEnd func(h *harness)
@@ -146,7 +147,8 @@ func (traffic *trafficSimulation) run(t *testing.T) {
 			return traffic.respond(byID[d.Record.ID], time.Since(start))
 		}}
 		traffic.config.Settings.Channels = map[string]dispatch.ChannelSettings{
-			"email": {Channel: channel}, "sms": {Channel: channel}, "whatsapp": {Channel: channel}}
+			"email": {Channel: channel}, "sms": {Channel: channel, MayBeSmall: traffic.mayBeSmall},
+			"whatsapp": {Channel: channel}}
 		store := newFakeStore().queueForNewProcess(1, 7)
 		var stopBreakers func()
 		traffic.config.Breakers, stopBreakers = startBreakers()

@@ -15,4 +15,5 @@
 //
 // A ConcurrencyLimit learns from response times instead. The dispatcher's scheduler has one for
 // each provider and each endpoint, and a HostLimit for the webhook URLs of each account and host.
+// A provider of unknown size also has a LoadCeiling.
 package pace

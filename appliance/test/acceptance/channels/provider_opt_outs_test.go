@@ -33,7 +33,7 @@ func startOptOutHTTPProvider(t *testing.T, preset string, status int, body strin
 		case r.URL.Path == "/backup":
 			t.Error("the fallback provider got a request")
 		case hasOptedIn.Load():
-			acceptance.RespondJSON(w, http.StatusOK, `{"ok": true}`)
+			acceptance.RespondJSON(w, http.StatusOK, `{"ok": true, "sid": "SM1", "result": {"message_id": 1}}`)
 		default:
 			acceptance.RespondJSON(w, status, body)
 		}

@@ -164,7 +164,7 @@ func TestTextResponseCountsAsSentOnlyIfItSaysSo(t *testing.T) {
 	for _, c := range []struct{ response, wantStatus, wantHoldReason string }{
 		{"OK: 81f3a2", "sent", ""},
 		{"ERR: 301, No credit left", "queued", "channel_stopped"},
-		{"ERR: 999, Not in the manual", "queued", "retry"},
+		{"ERR: 999, Not in the manual", "failed", ""},
 	} {
 		t.Run(c.response, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {

@@ -1,0 +1,94 @@
+// Package unexplained decides what becomes of a message after a 2xx or 3xx response that none of
+// the provider's rules explains (sink.Classification.IsUnexplained).
+//
+// Such a response has one of two causes. The provider may accept messages in a way that its
+// configuration does not describe, and each retry then sends another copy. Or a maintenance page or
+// a proxy responds in its place, and nothing is sent. Only the provider's history tells them apart:
+// a maintenance page replaces responses that were understood, and does so for every message.
+package unexplained
+
+import (
+	"time"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+const (
+	// maxResponses is after how many unexplained responses a message fails, outside an outage.
+	maxResponses = 2
+	// messagesForOutage is how many messages in a row must get one for that to be an outage.
+	messagesForOutage = 3
+	// SuspectedOutageDelay gives other messages time to show an outage before one of them fails.
+	SuspectedOutageDelay = 5 * time.Second
+)
+
+// Verdict says what to do with a message.
+type Verdict uint8
+
+const (
+	// Retry means that the message gets another attempt, after its usual backoff.
+	Retry Verdict = iota
+	// RetryLater means that the next attempt must wait for SuspectedOutageDelay.
+	RetryLater
+	// WaitForRecovery means that the message is retried for as long as the outage lasts.
+	WaitForRecovery
+	// Fail means that the message fails, and may have been sent.
+	Fail
+)
+
+// Tracker follows the responses of one provider. The zero value is ready to use. It reads no clock,
+// and is not safe for concurrent use.
+type Tracker struct {
+	// workedAt is when the provider was last known to accept messages, or zero if it never was.
+	workedAt time.Time
+	// streak counts the messages that have had an unexplained response since workedAt.
+	streak int
+}
+
+// RecordAccepted records that the provider has accepted a message.
+func (t *Tracker) RecordAccepted(now time.Time) { *t = Tracker{workedAt: now} }
+
+// Judge records the unexplained response err. s is the message's state before the attempt.
+func (t *Tracker) Judge(s *message.State, err *sink.DeliveryError, now time.Time) Verdict {
+	earlier, lastAt := earlierResponses(s)
+	if !lastAt.After(t.workedAt) {
+		t.streak++
+	}
+
+	// Only an outage lets a message outlive its last allowed response. The outage thus survives a
+	// restart, a reload and a takeover, which the Tracker does not.
+	wasInOutage := earlier >= maxResponses && s.CurrentProvider == "" &&
+		s.Error != nil && s.Error.Message == err.Text
+	if wasInOutage && t.workedAt.IsZero() {
+		*t = Tracker{workedAt: now, streak: messagesForOutage}
+	}
+
+	hasWorked := !t.workedAt.IsZero()
+	switch {
+	case hasWorked && t.streak >= messagesForOutage:
+		return WaitForRecovery
+	case earlier+1 >= maxResponses:
+		return Fail
+	case hasWorked:
+		return RetryLater
+	}
+	return Retry
+}
+
+// earlierResponses returns how many unexplained responses a message has had, and when the last one
+// arrived. An attempt does not record whether a rule matched, so a 2xx that a rule retries counts
+// too, once the message may have been sent.
+func earlierResponses(s *message.State) (count int, lastAt time.Time) {
+	if !s.MaybeSent {
+		return 0, time.Time{}
+	}
+	for _, a := range s.Attempts {
+		isBelow400 := a.ChannelCode >= "200" && a.ChannelCode < "400"
+		if isBelow400 && a.Outcome == sink.OutcomeTemporaryFailure.String() {
+			count++
+			lastAt = a.At.Add(a.Duration)
+		}
+	}
+	return count, lastAt
+}
