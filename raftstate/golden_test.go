@@ -42,10 +42,13 @@ func TestGoldenFormat(t *testing.T) {
 		g.Shape("snapshot.accounts.accounts{string}.provider_settings{string}", account.ProviderSettings{})
 		g.Shape("command set_provider_health", account.SetProviderHealth{})
 	})
+	golden.Check(t, compat.V5, func(g *golden.File) {
+		g.Shape("snapshot.accounts.accounts{string}.provider_settings{string}", account.ProviderSettings{})
+	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 1}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -54,8 +57,8 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 	}
 	// The outer key is the version of the kinds. Their original fields count as V1.
 	want := map[compat.Version]golden.FieldCounts{
-		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5},
-		compat.V2: {compat.V1: 12, compat.V3: 5}, compat.V3: {compat.V1: 8}}
+		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5, compat.V5: 1},
+		compat.V2: {compat.V1: 12, compat.V3: 5, compat.V5: 1}, compat.V3: {compat.V1: 8}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

@@ -14,8 +14,7 @@ import (
 func (a *AccessControl) PutProviderSettings(
 	ctx context.Context, cmd account.PutProviderSettings,
 ) error {
-	cmd.Settings.Revision = account.RevisionWithRate(rand.Text()[:16], cmd.PerSecond)
-	cmd.Settings.UpdatedAt = wallClock()
+	cmd.Settings.Revision, cmd.Settings.UpdatedAt = rand.Text()[:16], wallClock()
 	return a.state.executeCommand(ctx, "put_provider_settings", cmd)
 }
 

@@ -2,8 +2,6 @@ package account
 
 import (
 	"maps"
-	"strconv"
-	"strings"
 	"time"
 
 	"forebay/raftstate/rejection"
@@ -14,8 +12,7 @@ import (
 // ProviderSettings holds the values that an account supplies for one provider. The configuration
 // says which of them the provider takes; the others are empty.
 type ProviderSettings struct {
-	// Revision is random, and differs after each change. It also holds the account's own rate; see
-	// RevisionWithRate.
+	// Revision is random, and differs after each change.
 	Revision string `json:"revision"`
 	// FirstRevision stays the same until the values are removed. The state machine sets it.
 	FirstRevision string `json:"first_revision,omitzero"`
@@ -24,7 +21,9 @@ type ProviderSettings struct {
 	From          string      `json:"from,omitzero"`
 	PhoneNumberID string      `json:"phone_number_id,omitzero"` // no two accounts have the same one
 	Token         secret.Text `json:"token,omitzero"`
-	UpdatedAt     time.Time   `json:"updated_at"`
+	// PerSecond replaces the provider's rate for the account, unless it is 0.
+	PerSecond int       `since:"5" json:"per_second,omitzero"`
+	UpdatedAt time.Time `json:"updated_at"`
 	// IsRemoved marks a tombstone, which has no values. It tells settings that the account has
 	// removed from those that have not been replicated to a node yet.
 	IsRemoved bool `json:"removed,omitzero"`
@@ -48,30 +47,6 @@ func (h ProviderHealth) IsFailing() bool { return h.ErrorCode != "" }
 // IsSet reports whether p has values. The zero ProviderSettings has none.
 func (p ProviderSettings) IsSet() bool { return p.Revision != "" && !p.IsRemoved }
 
-const rateSeparator = ";per_second="
-
-// RevisionWithRate appends an account's own rate to a random revision, unless the rate is 0.
-//
-// Format version 4 has no field for the rate, and a node rejects commands and snapshots with fields
-// that it does not know. Every node, backup and export keeps a revision as it is, and a node that
-// does not look for the rate applies the provider's.
-func RevisionWithRate(revision string, perSecond int) string {
-	if perSecond == 0 {
-		return revision
-	}
-	return revision + rateSeparator + strconv.Itoa(perSecond)
-}
-
-// PerSecond returns the account's own rate, from 1 to MaxProviderRate, or 0 if it has none.
-func (p ProviderSettings) PerSecond() int {
-	_, text, hasRate := strings.Cut(p.Revision, rateSeparator)
-	if !hasRate {
-		return 0
-	}
-	rate, _ := strconv.Atoi(text)
-	return min(max(rate, 0), MaxProviderRate) // an imported revision can be any text
-}
-
 // Limits on ProviderSettings. Meta's access tokens have a few hundred characters.
 const (
 	MaxProviderSettingLength = 256
@@ -84,8 +59,6 @@ type PutProviderSettings struct {
 	Account  message.AccountID `json:"account"`
 	Provider string            `json:"provider"`
 	Settings ProviderSettings  `json:"settings"`
-	// PerSecond is the account's own rate, or 0. The proposing node puts it into the revision.
-	PerSecond int `json:"-"`
 	// IfRevision, if not empty, makes the command do nothing unless the values have this revision.
 	IfRevision string `json:"if,omitzero"`
 }

@@ -134,8 +134,8 @@ func exportProviderSettings(stored map[string]account.ProviderSettings) (list []
 	for _, name := range slices.Sorted(maps.Keys(stored)) {
 		if p := stored[name]; !p.IsRemoved {
 			list = append(list, ProviderSettings{Provider: name, Username: p.Username, From: p.From,
-				PhoneNumberID: p.PhoneNumberID, Token: p.Token, Revision: p.Revision,
-				FirstRevision: p.FirstRevision, UpdatedAt: p.UpdatedAt})
+				PhoneNumberID: p.PhoneNumberID, Token: p.Token, PerSecond: p.PerSecond,
+				Revision: p.Revision, FirstRevision: p.FirstRevision, UpdatedAt: p.UpdatedAt})
 		}
 	}
 	return list
@@ -143,8 +143,8 @@ func exportProviderSettings(stored map[string]account.ProviderSettings) (list []
 
 func (p ProviderSettings) toStored() account.ProviderSettings {
 	return account.ProviderSettings{Username: p.Username, From: p.From, Token: p.Token,
-		PhoneNumberID: p.PhoneNumberID, Revision: p.Revision, FirstRevision: p.FirstRevision,
-		UpdatedAt: p.UpdatedAt.UTC()}
+		PhoneNumberID: p.PhoneNumberID, PerSecond: p.PerSecond, Revision: p.Revision,
+		FirstRevision: p.FirstRevision, UpdatedAt: p.UpdatedAt.UTC()}
 }
 
 // quotaKinds describes each value of QuotaUsage.Quota.

@@ -3,15 +3,18 @@ package channels
 import (
 	"fmt"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/wal/compat"
 )
 
 // textWithSegments returns a text that is sent as n segments of UCS-2.
@@ -170,6 +173,24 @@ func TestAccountsOwnRateReplacesTheProvidersForThatAccount(t *testing.T) {
 		if text := tenants[1].Through(n).MustGet("/v1/providers/slow"); !strings.Contains(text, `"per_second":10`) {
 			t.Errorf("the account's rate is missing from %s", text)
 		}
+	})
+}
+
+func TestAccountsOwnRateNeedsFinalizedUpgrade(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		f := acceptance.NewTenantFixture(t)
+		n := appliancetest.Start(t, f.Configure, func(cfg *config.Config) {
+			must(t, "create the data directory", os.MkdirAll(cfg.DataDir, 0o700))
+			must(t, "record the format version", compat.WriteVersion(cfg.DataDir, compat.V4))
+		})
+		tenant := f.AddTenant(n, "ann", "slow")
+		withRate := strings.Replace(acceptance.TenantSettings("slow", "1"), "{", `{"per_second":1,`, 1)
+
+		tenant.Set("slow", "1")
+		tenant.Call("PUT", "slow", withRate, 403)
+		acceptance.FinalizeUpgrade(t, n)
+		tenant.Call("PUT", "slow", withRate, 200)
 	})
 }
 

@@ -100,6 +100,8 @@ func TestInvalidImportNamesThePlaceAndChangesNothing(t *testing.T) {
 		} {
 			c.CheckRejected(acceptance.ExampleExport(t, 1, tc[0], tc[1]), tc[2])
 		}
+		c.CheckRejected(acceptance.ExampleExport(t, 4, `"per_second": 3`, `"per_second": -3`),
+			"accounts/0/provider_settings/0/per_second")
 	})
 }
 
