@@ -1015,6 +1015,7 @@ type Message struct {
 	// - `channel_disabled`: the provider or the channel is disabled, and an operator must enable it.
 	// - `suspended`: an operator has suspended the account.
 	// - `retry_budget`: retries are being limited because many retries were rejected (see `hold`).
+	// - `disk_space`: the node has no room to download the attachments.
 	// - `backlog`: other messages are ahead in the queue.
 	// - `node_unreachable`: the node that has the message is not responding.
 	HoldReason string `json:"hold_reason,omitempty,omitzero"`

@@ -43,6 +43,13 @@ func (p *Pool) TotalInUse() int64 {
 	return p.used
 }
 
+// IsWaiting reports whether an Acquire call of the tenant is blocked.
+func (p *Pool) IsWaiting(tenant string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.waitersByTenant[tenant] != nil
+}
+
 // TryAcquire tries to acquire n units for the tenant without blocking, and reports whether it
 // succeeded. It fails if the units would take the tenant above its fair share (see IsWithinShare).
 // When capacity is released, blocked Acquire calls take precedence over TryAcquire.

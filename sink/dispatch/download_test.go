@@ -32,6 +32,7 @@ type fakeDownloader struct {
 
 type downloadState struct {
 	started, running, openFiles int
+	isDiskFull                  bool // every running download counts as waiting for space
 	bytesInSend, maxBytesInSend int64
 }
 
@@ -82,6 +83,11 @@ func (c *fakeDownloader) Download(ctx context.Context, r *message.Record) (sink.
 
 	c.update(func(s *downloadState) { s.openFiles++ })
 	return &fakeFiles{downloader: c, owner: r.ID, size: size}, nil
+}
+
+func (c *fakeDownloader) IsWaitingForSpace(string) (isWaiting bool) {
+	c.update(func(s *downloadState) { isWaiting = s.isDiskFull && s.running > 0 })
+	return isWaiting
 }
 
 func (c *fakeDownloader) send(ctx context.Context, d *sink.Delivery) error {
@@ -241,6 +247,30 @@ func TestDownloadIsTreatedLikeAnyOtherWait(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestWaitForDiskSpaceHasItsOwnHoldReason(t *testing.T) {
+	runWithDownloads(t, nil, func(t *testing.T, f downloadFixture) {
+		f.relay.update(func(s *downloadState) { s.isDiskFull = true })
+		m := newInvoice("a", "example.org", 1, time.Hour, 1)
+		m.ID = message.NewID(uint64(time.Now().UnixMilli()), 1, 1, message.Normal, 1)
+		m.Priority, m.Status, m.TTL = message.Normal, message.Queued, time.Minute
+		f.queue.insert(true, m)
+		time.Sleep(time.Second)
+
+		plain := newEmail("a", "example.org", 2)
+		plain.Status = message.Queued
+		for r, want := range map[*message.Record]string{&m: sink.HoldReasonDiskSpace, &plain: sink.HoldReasonInQueue} {
+			if got := f.LiveMessageState(r).HoldReason; got != want {
+				t.Errorf("%s: got the hold reason %q, want %q", r.Destination, got, want)
+			}
+		}
+
+		time.Sleep(2 * time.Minute)
+		if s := f.queue.state(m.ID); s.Status != message.Expired || !strings.HasSuffix(s.Error.Message, "disk_space") {
+			t.Errorf("got %v with the error %+v, want an expiry that names the reason", s.Status, s.Error)
+		}
+	})
 }
 
 func TestNothingIsDownloadedWhileBreakerIsOpen(t *testing.T) {

@@ -282,10 +282,11 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
+		change := d.changeForExpiryLocked(delivery) // reserving ends a wait for disk space
 		switch id := delivery.Record.ID; {
 		case op.changedDeliveryIDs[id]:
 		case d.reserveMessageLocked(id):
-			batch = append(batch, d.changeForExpiryLocked(delivery))
+			batch = append(batch, change)
 		default:
 			d.expiredInFlight = append(d.expiredInFlight, id)
 		}

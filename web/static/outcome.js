@@ -67,6 +67,7 @@ const holdReasonLabels = {
   channel_disabled: "its provider or channel to be enabled",
   suspended: "its suspended account to be resumed",
   retry_budget: "its turn, because retries slow down while many attempts fail",
+  disk_space: "disk space for its attachments",
   store_down: "the database",
   backlog: "the messages ahead of it in the queue",
   node_unreachable: "its node, which is unreachable",

@@ -19,14 +19,18 @@ import (
 	"forebay/wal/message"
 )
 
-const mib = 1 << 20
+const (
+	mib = 1 << 20
+	// alertMargin is how much fuller than at the disk alert a disk is when the WAL has no room.
+	alertMargin = 440 * mib
+)
 
 // spoolFixture is a channel whose spool is on a disk of a given size. Its file server sends 1 MiB a
 // second, and the URL of an attachment is its size in MiB.
 type spoolFixture struct {
 	*Channel
 	spool    *Spool
-	diskSize atomic.Int64 // the spare bytes with an empty spool
+	diskSize atomic.Int64 // the bytes until the WAL has no room, with an empty spool
 	requests atomic.Int32
 	log      bytes.Buffer
 }
@@ -37,7 +41,10 @@ func runWithSpool(t *testing.T, diskSize int64, test func(*testing.T, *spoolFixt
 		f, dir := &spoolFixture{}, t.TempDir()
 		f.diskSize.Store(diskSize)
 		f.spool = NewSpool(SpoolConfig{Dir: dir, Logger: slog.New(slog.NewTextHandler(&f.log, nil)),
-			SpareBytes: func() (int64, error) { return f.diskSize.Load() - f.spool.space.TotalInUse(), nil }})
+			SpareBytes: func() (int64, int64, error) {
+				untilFull := f.diskSize.Load() - f.spool.space.TotalInUse()
+				return untilFull - alertMargin, untilFull, nil
+			}})
 		f.Channel = &Channel{config: Config{Spool: f.spool, FetchAttachment: f.fetch}}
 		go func() { _ = f.spool.Run(t.Context()) }()
 		time.Sleep(time.Millisecond)
@@ -148,6 +155,25 @@ func TestSpoolIsBoundedOnLargeDisk(t *testing.T) {
 	})
 }
 
+func TestSpoolHasRoomForLargestEmailWhileWALHasRoom(t *testing.T) {
+	for diskSize, want := range map[int64]int64{
+		1: maxAttachmentBytes, 100 * mib: 50 * mib, alertMargin: lowDiskSpoolBytes, alertMargin + 600*mib: 300 * mib,
+	} {
+		runWithSpool(t, diskSize, func(t *testing.T, f *spoolFixture) {
+			if f.spool.space.TryAcquire("a", want+1) || !f.spool.space.TryAcquire("a", want) {
+				t.Fatalf("with %d spare bytes, the spool's size is not %d", diskSize, want)
+			}
+			f.spool.space.Release("a", want)
+
+			files, err := f.download(t.Context(), "a", maxAttachmentBytes/mib)
+			if err != nil {
+				t.Fatal(err)
+			}
+			files.Close()
+		})
+	}
+}
+
 func TestDownloadWaitsWhileDiskIsFull(t *testing.T) {
 	runWithSpool(t, -1, func(t *testing.T, f *spoolFixture) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -157,7 +183,12 @@ func TestDownloadWaitsWhileDiskIsFull(t *testing.T) {
 			t.Errorf("a canceled wait: got %s, %v", got, err)
 		}
 
-		time.AfterFunc(time.Hour, func() { f.diskSize.Store(100 * mib) })
+		time.AfterFunc(time.Hour, func() {
+			if !f.IsWaitingForSpace("a") || f.IsWaitingForSpace("b") {
+				t.Error("want a wait for space, and only for the account that has a download")
+			}
+			f.diskSize.Store(100 * mib)
+		})
 		files, err := f.download(t.Context(), "a", 1)
 		if err != nil {
 			t.Fatal(err)
@@ -166,6 +197,9 @@ func TestDownloadWaitsWhileDiskIsFull(t *testing.T) {
 			t.Errorf("%d bytes are reserved, after %d requests", inUse, f.requests.Load())
 		}
 		files.Close()
+		if f.IsWaitingForSpace("a") {
+			t.Error("the account still waits for space")
+		}
 
 		if !strings.Contains(f.log.String(), "low on space") {
 			t.Errorf("the log has no cause: %s", &f.log)
