@@ -134,3 +134,47 @@ func TestFetchAttachmentRemovesContentEncoding(t *testing.T) {
 		})
 	}
 }
+
+func TestFetchAttachmentRejectsWhatCannotBeTheFile(t *testing.T) {
+	const html, page = "text/html; charset=utf-8", "<!DOCTYPE html>\n<title>Sign in</title>"
+	for name, test := range map[string]struct {
+		filename, contentType, label, body string
+		wantError                          string
+	}{
+		"login page":        {"a.pdf", "", html, page, "web page"},
+		"byte order mark":   {"a.csv", "", "Text/HTML", "\uFEFF\n" + page, "web page"},
+		"XHTML":             {"a.pdf", "", "application/xhtml+xml", `<?xml version="1.0"?><html>`, "web page"},
+		"empty PDF":         {"a.PDF", "", "application/pdf", "", "empty PDF"},
+		"empty PDF by type": {"invoice", "application/pdf", html, "", "empty PDF"},
+		"mislabeled PDF":    {"a.pdf", "", html, "%PDF-1.7" + strings.Repeat("x", 2*sniffBytes), ""},
+		"mislabeled XML":    {"a.xml", "", html, `<?xml version="1.0"?><Invoice>`, ""},
+		"table as HTML":     {"a.xls", "", "application/vnd.ms-excel", page, ""},
+		"HTML by name":      {"a.HTM", "", html, page, ""},
+		"HTML by type":      {"receipt", html, html, page, ""},
+		"empty list":        {"a.csv", "", "text/csv", "", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			sim.Run(t, func(t *testing.T) {
+				server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+					w.Header().Set("Content-Type", test.label)
+					_, _ = io.WriteString(w, test.body)
+				}))
+				defer server.Close()
+				c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}})
+
+				var got strings.Builder
+				a := &message.Attachment{Filename: test.filename, ContentType: test.contentType, URL: server.URL}
+				err := c.FetchAttachment(t.Context(), &got, a, 1<<20)
+
+				if test.wantError == "" {
+					if err != nil || got.String() != test.body {
+						t.Errorf("got %q and %v, want the file", got.String(), err)
+					}
+				} else if outcomeName(err) != "permanent_failure" ||
+					!strings.Contains(sink.AsDeliveryError(err).Text, test.wantError) {
+					t.Errorf("got %s (%v), want a permanent failure with %q", outcomeName(err), err, test.wantError)
+				}
+			})
+		})
+	}
+}

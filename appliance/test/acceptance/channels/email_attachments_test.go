@@ -134,10 +134,12 @@ func TestInvoicesLeaveAtRelaysPace(t *testing.T) {
 // clients have abandoned.
 func startOneWorker(t *testing.T, perFile time.Duration) *fileServer {
 	worker := make(chan struct{}, 1)
-	return startFileServer(t, func(http.ResponseWriter, *http.Request, int) bool {
+	return startFileServer(t, func(w http.ResponseWriter, _ *http.Request, _ int) bool {
 		worker <- struct{}{}
 		time.Sleep(perFile)
 		<-worker
+
+		_, _ = io.WriteString(w, "invoice")
 		return true
 	})
 }
