@@ -1149,8 +1149,8 @@ export interface paths {
         /**
          * Receive email bounces and complaints
          * @description Post a delivery status notification (RFC 3464) or an abuse report (RFC 5965), with the secret from
-         *     `channels.bounces.secret_file` as a bearer token. Postmark sends that secret as its Basic password, and gets 401
-         *     instead of 403 without it. Amazon SES (through SNS), Mailgun, Resend and SendGrid can also post their
+         *     `channels.bounces.secret_file` as a bearer token. Postmark sends that secret as its Basic password, and gets 429,
+         *     which it retries, without it. Amazon SES (through SNS), Mailgun, Resend and SendGrid can also post their
          *     reports to this path; they sign the body and need no `Authorization` header. An email may start with the `From `
          *     line that mail servers add when they pipe it to a command.
          *
@@ -2470,6 +2470,7 @@ export interface components {
              *     - `channel_disabled`: the provider or the channel is disabled, and an operator must enable it.
              *     - `suspended`: an operator has suspended the account.
              *     - `retry_budget`: retries are being limited because many retries were rejected (see `hold`).
+             *     - `disk_space`: the node has no room to download the attachments.
              *     - `backlog`: other messages are ahead in the queue.
              *     - `node_unreachable`: the node that has the message is not responding.
              */
@@ -5358,10 +5359,10 @@ export interface operations {
                     "text/plain": string;
                 };
             };
-            401: components["responses"]["Unauthenticated"];
             403: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
+            429: components["responses"]["Problem"];
             503: components["responses"]["RetryLater"];
         };
     };

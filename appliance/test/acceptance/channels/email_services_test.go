@@ -161,8 +161,8 @@ func TestEmailServiceEventWithoutAuthenticationChangesNothing(t *testing.T) {
 			unsigned, wantCode := []string{"Content-Type", "application/json"}, 403
 			headers := [][]string{sign(time.Now(), "[]"), sign(time.Now().Add(-25*time.Hour), body)}
 			switch source {
-			case "postmark":
-				headers, wantCode = [][]string{unsigned, basicAuthHeaders("wrong")}, 401
+			case "postmark": // which would not retry after 401 or 403
+				headers, wantCode = [][]string{unsigned, basicAuthHeaders("wrong")}, 429
 			case "sendgrid":
 				headers = append(headers, unsigned)
 			}
@@ -192,7 +192,7 @@ func TestEmailServiceWithoutKeyIsRejected(t *testing.T) {
 		resend[len(resend)-1], _ = signer.Sign("msg_1", time.Now(), []byte("{}"))
 		got := []int{f.post("{}", basicAuthHeaders("")), f.post("{}", resend),
 			f.post("[]", fakes.SendGridHeaders(time.Now(), "[]"))}
-		if !slices.Equal(got, []int{401, 403, 403}) {
+		if !slices.Equal(got, []int{429, 403, 403}) {
 			t.Errorf("got %v", got)
 		}
 	})
