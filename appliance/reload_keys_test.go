@@ -35,6 +35,9 @@ var alternativeValuesByConfigKey = map[string]string{
 	"channels.email.reply_to": "a@example.org", "channels.email.helo_name": "mail.example.org",
 	"http.public_url": "https://mail.example.org", "alerts.webhook_url": "https://alerts.example.org/",
 	"alerts.format": "slack", "alerts.silenced": "[disk]", "alerts.email": "ops@example.org", "log.level": "error",
+	"channels.email.imap_address": "imap.example.org:993",
+	"channels.bounces.ses_topic":  "arn:aws:sns:eu-west-1:123456789012:mail",
+
 	"log.format":         "text",
 	"channels.proxy_url": "http://127.0.0.1:3128", "channels.webhook.allow_legacy_tls": "[old.example.org]",
 	"channels.email_headers": "[X-Campaign]", "channels.webhook.allow_cidrs": "[10.0.0.0/8]",

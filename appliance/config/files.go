@@ -65,11 +65,11 @@ func (f Files) defaults() Config {
 
 // InputPaths returns, in sorted order, the paths of the configuration files and of the secret files
 // that c refers to. The result includes configuration files that do not exist but that Load would
-// read if they did. secretPaths must be c.SecretPaths().
+// read if they did, and those that Load warns about. secretPaths must be c.SecretPaths().
 func (f Files) InputPaths(c Config, secretPaths []string) []string {
 	paths, _ := f.listFiles(f.DropInDir(), dropInNamePattern)
 	paths = append(paths, f.Path, f.overlayPath(f.environmentName(c)))
-	paths = append(paths, secretPaths...)
+	paths = slices.Concat(paths, secretPaths, f.ignoredFiles())
 	slices.Sort(paths)
 	return slices.Compact(paths)
 }
@@ -123,7 +123,20 @@ var (
 	// deliberately matches the extension .yml too. Forebay does not load a .yml file, but whoever
 	// created one probably expected it to be loaded.
 	overlayNamePattern = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
+
+	// These patterns match the names that would be loaded if they ended in .yaml.
+	ignoredDropInPattern = regexp.MustCompile(`^[^.].*\.yml$`)
+	ignoredNamePattern   = regexp.MustCompile(`^forebay(\.[a-z0-9_-]{1,32})?\.yml$`)
 )
+
+// ignoredFiles returns the paths of the .yml files that were probably meant to be loaded.
+func (f Files) ignoredFiles() []string {
+	// Load reports the errors that matter.
+	dropIns, _ := f.listFiles(f.DropInDir(), ignoredDropInPattern)
+	others, _ := f.listFiles(filepath.Dir(f.Path), ignoredNamePattern)
+	isMain := func(path string) bool { return path == filepath.Clean(f.Path) }
+	return slices.DeleteFunc(slices.Concat(others, dropIns), isMain)
+}
 
 func (f Files) environmentName(c Config) string {
 	return cmp.Or(f.Environment, LookupEnv(f.Environ, EnvVarName("environment")), c.Environment)

@@ -451,3 +451,22 @@ func TestConfigHistorySurvivesRestart(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestNewYMLFileIsNamedInTheLog(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		w := newWatchedFile(t, nil)
+		t.Cleanup(func() { // after Run has returned
+			if n := strings.Count(w.logOutput.String(), "20-batch.yml is ignored"); n != 1 {
+				t.Errorf("got %d warnings, want 1: %s", n, w.logOutput)
+			}
+		})
+		dropIns := filepath.Join(w.dir, "conf.d")
+		mustSucceed(t, os.Mkdir(dropIns, 0o700))
+
+		startWithFileEventForwarder(t, w.reloader).changeFilesAndWait(t, func() {
+			writeFile(t, filepath.Join(dropIns, "20-batch.yml"), batchSizeYAML(2))
+		})
+		w.checkBatchSize(t, 1)
+	})
+}

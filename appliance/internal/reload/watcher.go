@@ -53,10 +53,10 @@ func newWatcher(paths []string) *watcher {
 		for event := range w.fsWatcher.Events {
 			// Ignore unrelated files in the watched directories, because those files may change
 			// constantly. Compare only the base name, because symlinks can give a directory several
-			// paths and fsnotify reports only one path. Treat every .yaml file as related, because
-			// it may be a new file in conf.d.
+			// paths and fsnotify reports only one path. Treat every YAML file as related, because
+			// it may be a new file in conf.d, which is loaded or warned about.
 			name := filepath.Base(event.Name)
-			if names[name] || strings.HasSuffix(name, ".yaml") {
+			if names[name] || strings.HasSuffix(name, ".yaml") || strings.HasSuffix(name, ".yml") {
 				retry.TrySignal(w.eventSignal)
 			}
 		}

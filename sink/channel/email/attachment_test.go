@@ -134,6 +134,26 @@ func TestAttachedEmailEncoding(t *testing.T) {
 	}
 }
 
+func TestCharsetOfTextAttachmentIsTrue(t *testing.T) {
+	for _, c := range []struct{ filename, contentType, content, want string }{
+		{"a.ics", "text/calendar; method=REQUEST", "Köln", "utf-8"},
+		{"a.csv", "text/csv", "K\xF6ln", ""},
+		{"a.csv", "text/csv; charset=UTF-8", "K\xF6ln", ""},
+		{"a.csv", "text/csv; charset=us-ascii", "Köln", "utf-8"},
+		{"a.csv", "text/csv; charset=windows-1252", "K\xF6ln", "windows-1252"},
+		{"a.csv", "text/csv", "\xFF\xFEK\x00", "utf-16"},
+		{"a.csv", "text/csv", "K\x00", ""},
+		{"a.html", "", "Köln", "utf-8"},
+		{"a.html", "", "K\xF6ln", ""},
+		{"a.pdf", "", "%PDF-1", ""},
+	} {
+		a := &message.Attachment{Filename: c.filename, ContentType: c.contentType, Content: []byte(c.content)}
+		if _, parameters := mediaTypeOf(a); parameters["charset"] != c.want {
+			t.Errorf("%q: got %q", c, parameters["charset"])
+		}
+	}
+}
+
 // Japanese mobile carriers have issued addresses with leading, trailing or consecutive dots, which
 // SMTP allows only in a quoted local part.
 func TestIrregularLocalPartsAreQuoted(t *testing.T) {
@@ -167,5 +187,18 @@ func TestRejectedRecipientAbortsWholeEmail(t *testing.T) {
 	}
 	if _, err := c.Send(t.Context(), d); err != nil || s.TotalAccepted() != 1 {
 		t.Errorf("got %v and %d accepted emails, want success and 1", err, s.TotalAccepted())
+	}
+}
+
+func TestProvidersReplyToIsParsedLikeItsFrom(t *testing.T) {
+	s := fakes.NewSMTPServer(t, fakes.SMTPOptions{}, nil, nil)
+	config := configFor(s)
+	config.ReplyTo = "Acme, Inc. <help@müller.example>"
+	if _, err := newTestChannel(t, config).Send(t.Context(), newDelivery(1, "a@example.org")); err != nil {
+		t.Fatal(err)
+	}
+	text := s.RecentEmails()[0].Text
+	if !strings.Contains(text, `Reply-To: "Acme, Inc." <help@xn--mller-kva.example>`) {
+		t.Errorf("got %s", text)
 	}
 }

@@ -1,6 +1,8 @@
 package email
 
 import (
+	"errors"
+	"net/mail"
 	"slices"
 
 	"forebay/wal/message"
@@ -36,6 +38,21 @@ type Settings struct {
 	MessagesPerSecond    int    `yaml:"messages_per_second" provider:"-" default:"0" range:"0 10000" change:"live"`
 	UnknownOutcomePolicy string `yaml:"unknown_outcome" provider:"-" oneof:"retry fail" change:"live"`
 	Fallback             string `yaml:"fallback" provider:"-" change:"live"`
+}
+
+// ParseSender parses Settings.From or Settings.ReplyTo. In the result, the domain is ASCII. The
+// error completes a sentence whose subject is the text.
+func ParseSender(text string) (*mail.Address, error) {
+	sender, err := message.ParseMailbox(text)
+	if err != nil {
+		return nil, errors.New(
+			"is not an email address; use a form such as Forebay <noreply@example.org>")
+	}
+	address, _, problem := message.ParseEmail(sender.Address)
+	if problem != "" {
+		return nil, errors.New(problem)
+	}
+	return &mail.Address{Name: sender.Name, Address: address}, nil
 }
 
 // AllowsFrom reports whether an email with the given "from" field may be sent through this
