@@ -12,6 +12,7 @@ wanted=(
 	mkfs.ext4=e2fsprogs mmdebstrap=mmdebstrap nft=nftables nginx=nginx-light node=nodejs
 	npm=npm openssl=openssl pgbouncer=pgbouncer promtool=prometheus strace=strace
 	ps=procps psql=postgresql-client systemd-nspawn=systemd-container
+	dovecot=dovecot-imapd
 	/usr/include/stdlib.h=libc6-dev
 	/usr/bin/pip3=python3-pip
 	/usr/bin/gunicorn=gunicorn /usr/lib/python3/dist-packages/gevent=python3-gevent

@@ -2,6 +2,7 @@ package reports
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"net/http"
 	"strings"
@@ -136,6 +137,19 @@ func TestBounceAffectsOnlyAccountsThatItsSourceIsTrustedFor(t *testing.T) {
 		if err != nil || len(store.reports) != want || len(store.suppressions) != want {
 			t.Errorf("trusted for %s: got reports %v and suppressions %v, error %v; want %d of each",
 				trusted, store.reports, store.suppressions, err, want)
+		}
+	}
+}
+
+func TestMailboxReportAboutUnknownEmailIsNotFound(t *testing.T) {
+	for address, want := range map[string]error{"ann@example.org": nil, "ben@example.org": message.ErrNotFound} {
+		store := &storeWithDelayedProviderID{}
+		h := newUnconfiguredHandler(Config{Store: store, Tracker: store, Channels: noCallbackURL{}})
+		bounce := email.Report{ProviderIDs: []string{sesID}, Address: address,
+			Failure: &message.Failure{Code: message.ReasonBounce}}
+
+		if err := h.applyMailboxReport(t.Context(), bounce, func(string) bool { return true }); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", address, err, want)
 		}
 	}
 }

@@ -9,10 +9,11 @@ import (
 	"io"
 	"math"
 	"net/http"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/emersion/go-imap/v2"
 
@@ -61,13 +62,14 @@ func TestReadMailbox(t *testing.T) {
 		if err := readMailbox(errStoreDown); !errors.Is(err, errStoreDown) {
 			t.Errorf("got %v, want the handler's error", err)
 		}
-		check("while the store is down", 3, 2, "louisl@larry.slip.umd.edu")
+		check("while the store is down", 3, 3, "louisl@larry.slip.umd.edu")
 		for _, want := range [][]string{{"louisl@larry.slip.umd.edu", "user@example.com"}, nil} {
 			if err := readMailbox(nil); err != nil {
 				t.Fatal(err)
 			}
-			check("afterwards", 1, 0, want...)
+			check("afterwards", 1, 1, want...)
 		}
+		c.CloseMailbox()
 		c.config.Password = "wrong"
 		if err := readMailbox(nil); err == nil || strings.Contains(err.Error(), "wrong") {
 			t.Errorf("wrong password: got %v, want an error that does not contain the password", err)
@@ -76,9 +78,8 @@ func TestReadMailbox(t *testing.T) {
 }
 
 // If the handler rejects a report permanently, the email that contained the report must not be read
-// again. That email must not block later emails either. If the process crashes while handling an
-// email, that email must be read again.
-func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
+// again. That email must not block later emails either. The same holds for a panic.
+func TestReadMailboxContinuesAfterErrorOrPanic(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := fakes.NewIMAPServer(t)
 		c := newTestChannel(t, Config{Settings: Settings{
@@ -102,24 +103,16 @@ func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 		if emailCount, unreadCount := mailbox.MessageCounts(t); emailCount != 1 || unreadCount != 0 || len(got) != 2 {
 			t.Errorf("got %d emails, %d unread, handled %q; want 1, 0 and two reports", emailCount, unreadCount, got)
 		}
-		for poll := range 3 {
-			if poll == 0 {
-				mailbox.Deliver(t, abuseReport)
+
+		mailbox.Deliver(t, abuseReport)
+		for _, wantErr := range []bool{true, false} {
+			err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error { panic("bug") })
+			if (err != nil) != wantErr {
+				t.Errorf("got %v, want an error only from the first poll", err)
 			}
-			got = nil
-			done := make(chan struct{})
-			go func() {
-				defer close(done)
-				_ = c.ReadMailbox(t.Context(), ignoreParseResult, func(_ context.Context, r Report) error {
-					got = append(got, r.Address)
-					runtime.Goexit() // simulates a crash: no flags are updated on the server
-					return nil
-				})
-			}()
-			<-done
-			if want := poll < 2; want != (len(got) == 1) {
-				t.Errorf("poll %d: handled %q", poll+1, got)
-			}
+		}
+		if emailCount, unreadCount := mailbox.MessageCounts(t); emailCount != 2 || unreadCount != 0 {
+			t.Errorf("after a panic: got %d emails, %d unread; want 2 and 0", emailCount, unreadCount)
 		}
 	})
 }
@@ -183,14 +176,14 @@ func TestReadMailboxStopsOnEndlessResponse(t *testing.T) {
 	})
 }
 
-// Microsoft 365 requires OAuth (XOAUTH2) for IMAP.
+// Microsoft 365 requires OAuth (XOAUTH2) for IMAP. A token that it rejects, at the login or for the
+// inbox, is not used again, although it has not expired.
 func TestReadMailboxWithOAuth(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox, issuedTokenCount := fakes.NewIMAPServer(t), 0
-		mailbox.OAuthToken.Store(new("token-2"))
 		tokenEndpoint := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			issuedTokenCount++
-			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":1}`, issuedTokenCount))
+			_, _ = io.WriteString(w, fmt.Sprintf(`{"access_token":"token-%d","expires_in":3599}`, issuedTokenCount))
 		}))
 		defer tokenEndpoint.Close()
 		c := newTestChannel(t, Config{Settings: Settings{
@@ -200,7 +193,10 @@ func TestReadMailboxWithOAuth(t *testing.T) {
 			TLSConfig:           mailbox.ClientTLSConfig(),
 			OAuthTokenTransport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: true}})
 		mailbox.Deliver(t, abuseReport)
-		for _, wantSuccess := range []bool{false, true} {
+		for i, validToken := range []string{"another", "token-2", "token-3"} {
+			mailbox.OAuthToken.Store(&validToken)
+			mailbox.RefusesInbox.Store(i == 1)
+			wantSuccess := i == 2
 			if err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error {
 				return nil
 			}); wantSuccess != (err == nil) {
@@ -213,13 +209,82 @@ func TestReadMailboxWithOAuth(t *testing.T) {
 	})
 }
 
+func TestMailboxConnectionIsKeptBetweenPolls(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		mailbox := fakes.NewIMAPServer(t)
+		c := newMailboxChannel(t, mailbox.Address, mailbox.ClientTLSConfig())
+		check := func(step string, wantTotal, wantOpen int32) {
+			t.Helper()
+			synctest.Wait()
+			total, open := mailbox.Connections.Load(), mailbox.OpenConnections.Load()
+			if total != wantTotal || open != wantOpen {
+				t.Errorf("%s: got %d connections, %d open; want %d, %d", step, total, open, wantTotal, wantOpen)
+			}
+		}
+
+		for range 15 {
+			readOneReport(t, c, mailbox)
+			time.Sleep(time.Minute)
+		}
+		check("polling", 1, 1)
+
+		mailbox.EndSession()
+		readOneReport(t, c, mailbox)
+		check("after the server has ended the session", 2, 1)
+
+		c.CloseMailbox()
+		check("after CloseMailbox", 2, 0)
+
+		readOneReport(t, c, mailbox)
+		_ = c.Close()
+		check("after Close", 3, 0)
+
+		readOneReport(t, c, mailbox)
+		check("after a poll that a reload has overtaken", 4, 0)
+	})
+}
+
+// readOneReport delivers a report, and checks that the next poll handles it.
+func readOneReport(t *testing.T, c *Channel, mailbox *fakes.IMAPServer) {
+	t.Helper()
+	mailbox.Deliver(t, abuseReport)
+	count := 0
+	err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error {
+		count++
+		return nil
+	})
+	if err != nil || count != 1 {
+		t.Errorf("handled %d reports, want 1: %v", count, err)
+	}
+}
+
+func TestReportIsFoundAfterUIDsStartOver(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		mailbox := fakes.NewIMAPServer(t)
+		c := newMailboxChannel(t, mailbox.Address, mailbox.ClientTLSConfig())
+		readOneReport(t, c, mailbox)
+		mailbox.RecreateInbox(t)
+		readOneReport(t, c, mailbox)
+	})
+}
+
+func TestReportIsFoundBehindManyUnreadEmails(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		mailbox := fakes.NewIMAPServer(t)
+		for range 2*headerBatchSize + 1 {
+			mailbox.Deliver(t, "From: a@example.org\nSubject: Out of office\n\nI am away.\n")
+		}
+		readOneReport(t, newMailboxChannel(t, mailbox.Address, mailbox.ClientTLSConfig()), mailbox)
+	})
+}
+
 func TestHugeSearchResultIsNotExpanded(t *testing.T) {
 	const last = math.MaxUint32
 	found := &imap.SearchData{
 		All: imap.UIDSet{{Start: last - 1, Stop: last}, {Start: 7, Stop: 0}, {Start: 1, Stop: last}},
 	}
 	var got []imap.UID
-	for uid := range eachUID(found) {
+	for uid := range eachUID(found, 0) {
 		if got = append(got, uid); len(got) == 4 {
 			break
 		}

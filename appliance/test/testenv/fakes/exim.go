@@ -120,7 +120,8 @@ func startExim(t testing.TB, configTemplate string) *Exim {
 
 func (e *Exim) writeFiles(t testing.TB, configTemplate, dir string, owner *user.User) {
 	t.Helper()
-	certificate, key := e.generateCertificate(t)
+	certificate, key, roots := generateLoopbackCertificate(t)
+	e.roots = roots
 	config := fmt.Sprintf(configTemplate, dir, owner.Username, owner.Username,
 		SMTPUser, SMTPPassword)
 	uid, uidErr := strconv.Atoi(owner.Uid)
@@ -151,7 +152,7 @@ func (e *Exim) writeFiles(t testing.TB, configTemplate, dir string, owner *user.
 	}
 }
 
-func (e *Exim) generateCertificate(t testing.TB) (certificate, key []byte) {
+func generateLoopbackCertificate(t testing.TB) (certificate, key []byte, roots *x509.CertPool) {
 	t.Helper()
 	privateKey, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -169,10 +170,10 @@ func (e *Exim) generateCertificate(t testing.TB) (certificate, key []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	e.roots = x509.NewCertPool()
+	roots = x509.NewCertPool()
 	certificate = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	e.roots.AppendCertsFromPEM(certificate)
-	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
+	roots.AppendCertsFromPEM(certificate)
+	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), roots
 }
 
 // startMailServer starts cmd and waits until it listens on the given loopback port. The server and

@@ -3,6 +3,7 @@ package fakes
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -20,6 +21,13 @@ type IMAPServer struct {
 	Address string
 	// OAuthToken is the valid XOAUTH2 token. If it is nil, the server does not offer XOAUTH2.
 	OAuthToken atomic.Pointer[string]
+	// RefusesInbox lets logins succeed and SELECT fail, as Microsoft 365 does for an app without
+	// access to the mailbox.
+	RefusesInbox atomic.Bool
+	// Connections counts all connections, and OpenConnections those that have not ended.
+	Connections, OpenConnections atomic.Int32
+
+	lastConn atomic.Pointer[imapserver.Conn]
 
 	user  *imapmemserver.User
 	roots *x509.CertPool
@@ -41,7 +49,10 @@ func NewIMAPServer(t testing.TB, certificates ...tls.Certificate) *IMAPServer {
 		t.Fatal(err)
 	}
 	server := imapserver.New(&imapserver.Options{Logger: discardLogger(),
-		NewSession: func(*imapserver.Conn) (imapserver.Session, *imapserver.GreetingData, error) {
+		NewSession: func(conn *imapserver.Conn) (imapserver.Session, *imapserver.GreetingData, error) {
+			s.Connections.Add(1)
+			s.OpenConnections.Add(1)
+			s.lastConn.Store(conn)
 			return &imapSession{UserSession: imapmemserver.NewUserSession(s.user), server: s}, nil, nil
 		}})
 	l := tls.NewListener(sim.Listen(t), &tls.Config{Certificates: certificates, MinVersion: tls.VersionTLS12})
@@ -83,10 +94,33 @@ func (s *IMAPServer) MessageCounts(t testing.TB) (total, unread uint32) {
 	return *status.NumMessages, *status.NumUnseen
 }
 
+// EndSession closes the latest connection, as a server does when its OAuth token expires.
+func (s *IMAPServer) EndSession() { _ = s.lastConn.Load().Bye("Session invalidated") }
+
+// RecreateInbox empties the inbox, and makes its UIDs start over.
+func (s *IMAPServer) RecreateInbox(t testing.TB) {
+	t.Helper()
+	if err := errors.Join(s.user.Delete("INBOX"), s.user.Create("INBOX", nil)); err != nil {
+		t.Fatal(err)
+	}
+}
+
 type imapSession struct {
 	*imapmemserver.UserSession
 	server             *IMAPServer
 	errorChallengeSent bool // the client has been sent the XOAUTH2 error for an invalid token
+}
+
+func (s *imapSession) Select(name string, options *imap.SelectOptions) (*imap.SelectData, error) {
+	if s.server.RefusesInbox.Load() {
+		return nil, &imap.Error{Type: imap.StatusResponseTypeBad, Text: "User is authenticated but not connected."}
+	}
+	return s.UserSession.Select(name, options)
+}
+
+func (s *imapSession) Close() error {
+	s.server.OpenConnections.Add(-1)
+	return s.UserSession.Close()
 }
 
 func (s *imapSession) AuthenticateMechanisms() []string {
