@@ -30,8 +30,6 @@ const (
 	maxRetryAfter = time.Minute
 )
 
-var errInvalidAPIKey = configErrorf("the API key is not valid or is not allowed to send messages")
-
 // errWrongURL means that the URL does not lead to Forebay's public API.
 var errWrongURL = errors.New("check that --url leads to Forebay's public API")
 
@@ -270,8 +268,8 @@ func classifyRequestError(err error, bodyBytes int) error {
 	isAuthError := func(f client.FieldError) bool { return f.Parameter == "Authorization" }
 	lacksScope := slices.ContainsFunc(rejection.Errors, isAuthError)
 	if rejection.Code == client.ProblemCodeUnauthenticated || lacksScope {
-		return fmt.Errorf("%w (`forebay key list` shows the valid keys): %s",
-			errInvalidAPIKey, rejection.Detail)
+		return configErrorf("the node responded with %q; if the API key is unknown or is not "+
+			"allowed to send messages, `forebay key list` shows the valid keys", rejection.Detail)
 	}
 	switch rejection.Code {
 	case "":
