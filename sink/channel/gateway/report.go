@@ -86,6 +86,7 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 		}
 	}
 
+	hasIDs := r.MessageIDPointer != "" && s.MessageIDPointer != ""
 	for i, rule := range r.Rules {
 		problem := ""
 		switch {
@@ -96,7 +97,7 @@ func (s *Settings) validateReports() (errs []ConfigError) {
 		case !slices.Contains(reportOutcomes, rule.Outcome):
 			problem = fmt.Sprintf("has the outcome %q; use one of %s",
 				rule.Outcome, strings.Join(reportOutcomes, ", "))
-		case rule.Outcome == outcomeQueueFull && (r.MessageIDPointer == "" || s.MessageIDPointer == ""):
+		case rule.Outcome == outcomeQueueFull && !hasIDs:
 			problem = "causes a retry, so it needs id_pointer and reports.id_pointer, which tell " +
 				"the reports of different attempts apart"
 		default:
