@@ -111,7 +111,7 @@ func (c *checker) wasWaiting(m *storedMessage, p period) bool {
 
 	// An attempt is in flight from its turn under per_second until its outcome is recorded.
 	margin := recordingDelay
-	if c.swarm.plan.providerRate > 0 {
+	if c.swarm.plan.rateOf(m.planned.route) > 0 {
 		margin += time.Second
 	}
 	p = period{p.start.Add(-margin), p.end.Add(margin)}
@@ -182,10 +182,11 @@ func (c *checker) shortestInterval(q queue, p period) time.Duration {
 	times := c.swarm.plan.responseTimes
 	ordered := setting{name: settingEndpointOrdered, owner: c.swarm.endpoints[q.endpoint].id}
 
-	interval := times[q.service] / workerCount
+	interval := times[q.service] / time.Duration(c.swarm.plan.workersOf(q.service))
 	switch {
 	case q.route == routeEmail && q.account.has(featureFiles):
-		interval = max(times[q.service]/relayConnections, time.Duration(len(fileNames))*times[fileServer]/workerCount)
+		downloads := time.Duration(len(fileNames)) * times[fileServer] / largeWorkerCount
+		interval = max(times[q.service]/relayConnections, downloads)
 	case q.route == routeEmail:
 		interval = times[q.service] / relayConnections
 	case c.mayBe(ordered, on, p):

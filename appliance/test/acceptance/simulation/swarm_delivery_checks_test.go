@@ -92,6 +92,40 @@ func (c *checker) checkSentOnce() {
 	}
 }
 
+// checkProvidersAreNotOverrun leaves a margin, because a request that times out is cut short.
+func (c *checker) checkProvidersAreNotOverrun() {
+	const requestTimeLimit = 25 * time.Second // circuit_breaker.timeout is 30 s
+
+	for _, r := range c.requestsAt[service(c.swarm.plan.smallProvider)] {
+		c.expect(r.duration() < requestTimeLimit, r.message,
+			"%s waited %v at %s from %s", r.id, r.duration(), r.service, clock(r.start))
+	}
+}
+
+// checkVendorQueueIsShort replays the queue of a vendor that accepts at any rate, and sends segments
+// at the sender's.
+func (c *checker) checkVendorQueueIsShort() {
+	rate := time.Duration(c.swarm.plan.senderRate)
+	if rate == 0 {
+		return
+	}
+	// Each node may have a message there, and a code that has overtaken its next one.
+	maxWait := time.Duration(2*c.swarm.nodeCount*maxSegments) * time.Second / rate
+
+	var busy period // since the queue was last empty, and until it will be
+	for _, r := range filter(c.requestsAt[service(routeSMS)], vendorRequest.wentOut) {
+		if r.start.After(busy.end) {
+			busy = period{r.start, r.start}
+		}
+
+		// A partition releases its requests at once, and a node that restarts begins a new schedule.
+		if wait := busy.end.Sub(r.start); c.isCalm(period{busy.start.Add(-clockSlack), r.start}) {
+			c.expect(wait <= maxWait, r.message, "%s waited %v in the vendor's queue from %s", r.id, wait, clock(r.start))
+		}
+		busy.end = busy.end.Add(time.Duration(r.segmentCount) * time.Second / rate)
+	}
+}
+
 func (c *checker) checkUnknownOutcomeFails() {
 	for _, m := range c.messages {
 		for i, r := range m.requests {

@@ -283,6 +283,8 @@ type vendorRequest struct {
 	providerID string // only for WhatsApp
 	signature  signature
 
+	segmentCount int // of an SMS
+
 	response      response
 	retryAfter    time.Duration // the response's header, or 0
 	isInterrupted bool          // the connection ended before the response

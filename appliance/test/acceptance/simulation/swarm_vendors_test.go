@@ -70,8 +70,8 @@ func (r response) isPermanent() bool {
 const (
 	// throttleDelay is the Retry-After of responseThrottled.
 	throttleDelay = time.Second
-	// workerCount is how many requests a stand-in handles at once. Further ones wait in its queue.
-	workerCount = 16
+	// largeWorkerCount is how many requests a stand-in handles at once, unless the plan makes it small.
+	largeWorkerCount = 16
 	// bounceSecret authenticates the reports about emails.
 	bounceSecret = "the secret of the relay's webhook"
 )
@@ -158,21 +158,22 @@ type vendors struct {
 	mu            sync.Mutex
 	stopFuncs     map[service]func()
 	outages       map[service]response
-	busyUntil     map[service][workerCount]time.Time
-	requestCounts map[string]int // by text and destination
+	busyUntil     map[service][]time.Time // by worker
+	requestCounts map[string]int          // by text and destination
 }
 
 func startVendors(c *testCluster, plan *swarmPlan) *vendors {
 	v := &vendors{
 		cluster: c, plan: plan, client: sim.Client(c.t), addresses: map[service]string{},
 		stopFuncs: map[service]func(){}, outages: map[service]response{},
-		busyUntil: map[service][workerCount]time.Time{}, requestCounts: map[string]int{},
+		busyUntil: map[service][]time.Time{}, requestCounts: map[string]int{},
 	}
 	c.t.Cleanup(v.reporting.Wait)
 
 	for _, s := range slices.Sorted(maps.Keys(plan.responseTimes)) {
 		listener := sim.Listen(c.t)
 		v.addresses[s] = listener.Addr().String()
+		v.busyUntil[s] = make([]time.Time, plan.workersOf(s))
 		v.start(s, listener)
 	}
 	return v
@@ -327,9 +328,8 @@ func (v *vendors) admit(r *vendorRequest, failures []response) (time.Duration, *
 
 	// The request gets the worker that is free first.
 	workers := v.busyUntil[r.service]
-	slices.SortFunc(workers[:], time.Time.Compare)
+	slices.SortFunc(workers, time.Time.Compare)
 	workers[0] = latest(workers[0], r.start).Add(v.chooseResponseTime(random, *r))
-	v.busyUntil[r.service] = workers
 	return workers[0].Sub(r.start), random
 }
 
@@ -591,7 +591,8 @@ func (v *vendors) serveSMS(w http.ResponseWriter, req *http.Request, provider ro
 
 	r := vendorRequest{
 		route: provider, id: body.ID, text: body.Text, recipients: []string{body.To},
-		url: req.URL.Path, token: strings.TrimPrefix(req.Header.Get("Authorization"), "Bearer "),
+		segmentCount: countSegments(body.Text),
+		url:          req.URL.Path, token: strings.TrimPrefix(req.Header.Get("Authorization"), "Bearer "),
 	}
 	writeStatus(w, v.receive(req.Context(), r, postReport), smsStatuses)
 }

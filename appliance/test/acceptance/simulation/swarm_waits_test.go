@@ -32,6 +32,10 @@ const (
 	limitedRateInterval       = 10 * time.Second
 	rateRecoveryTime          = 30 * time.Second
 
+	// The ceiling of a provider without a preset starts low, and only fast responses raise it at once.
+	initialCeiling   = 2
+	fastResponseTime = 300 * time.Millisecond
+
 	// These are the defaults of an email provider's connections and of WhatsApp's rate.
 	relayConnections = 8
 	whatsAppRate     = 80
@@ -511,7 +515,12 @@ func (c *checker) busyPeriodsOf(q queue) periods {
 			}
 		}
 
-		limit := workerCount
+		if q.route.isSMS() && !c.swarm.plan.hasVendorQueue(q.route) {
+			slow := filter(requests, func(r vendorRequest) bool { return r.duration() > fastResponseTime })
+			busy = append(busy, periodsWithRequestsInFlight(slow, initialCeiling)...)
+		}
+
+		limit := c.swarm.plan.workersOf(q.service)
 		switch q.route {
 		case routeEmail:
 			limit = relayConnections
@@ -527,15 +536,20 @@ func (c *checker) busyPeriodsOf(q queue) periods {
 
 // requestInterval returns the time between two requests of a node that the settings demand, or 0.
 func (c *checker) requestInterval(r route) time.Duration {
-	rate := c.swarm.plan.providerRate
+	rate := c.swarm.plan.rateOf(r)
 	if r == routeWhatsApp {
 		rate = cmp.Or(rate, whatsAppRate)
 	}
 
-	if rate == 0 || !r.isProvider() {
+	if rate == 0 {
 		return 0
 	}
-	return time.Second * time.Duration(c.swarm.nodeCount) / time.Duration(rate)
+
+	interval := time.Second * time.Duration(c.swarm.nodeCount) / time.Duration(rate)
+	if c.swarm.plan.hasVendorQueue(r) {
+		return maxSegments * interval
+	}
+	return interval
 }
 
 // periodsWithRequestsInFlight returns when at least count of the requests, which are in order of

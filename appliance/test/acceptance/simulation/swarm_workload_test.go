@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -190,9 +191,15 @@ func (s *swarm) settings(random *rand.Rand, smsPath string) string {
 	providers[routeEmail] = object{
 		"channel": "email", "host": host, "port": port, "tls": "none", "from": "shop@example.org",
 	}
-	for _, provider := range providers {
-		if s.plan.providerRate > 0 {
-			provider["per_second"] = s.plan.providerRate
+	if s.plan.hasVendorQueue(routeSMS) {
+		maps.Copy(providers[routeSMS], object{
+			"preset": "twilio", "username": "AC0123", "from": "+15017122661",
+			"headers": object{"Content-Type": "application/json"},
+		})
+	}
+	for name, provider := range providers {
+		if rate := s.plan.rateOf(name); rate > 0 {
+			provider["per_second"] = rate
 		}
 	}
 
