@@ -29,7 +29,7 @@ import (
 
 // meaningByErrorCode explains the codes in the manual. The source code decides which codes exist.
 var meaningByErrorCode = map[string]string{
-	"attachment_unavailable": "Forebay could not download a file of the message.",
+	"attachment_unavailable": "Forebay or WhatsApp could not download a file of the message.",
 	"blocked":                "The business has blocked the recipient on WhatsApp.",
 	"bounce":                 "The email bounced after it was sent.",
 	"channel_auth":           "The provider rejects the credentials, or the sending number is not registered.",
