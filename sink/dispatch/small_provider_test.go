@@ -162,7 +162,8 @@ func TestSmallProviderGetsEachMessageOnceAtItsPace(t *testing.T) {
 		sigma          float64
 	}{
 		{1, 1, 300 * time.Millisecond, 0}, {1, 1, time.Second, 0}, {1, 1, 3 * time.Second, 0},
-		{1, 1, 5 * time.Second, 0}, {1, 1, time.Second, 0.5}, {1, 1, 2 * time.Second, 0.3},
+		{1, 1, 3200 * time.Millisecond, 0.35}, {1, 1, 5 * time.Second, 0},
+		{1, 1, time.Second, 0.5}, {1, 1, 2 * time.Second, 0.3},
 		{1, 4, 3 * time.Second, 0.3}, {3, 1, time.Second, 0}, {3, 1, time.Second, 0.3},
 		{3, 1, 2 * time.Second, 0}, {3, 1, 3 * time.Second, 0},
 	} {
@@ -208,6 +209,29 @@ func TestSmallProviderGetsEachMessageOnceAtItsPace(t *testing.T) {
 	}
 }
 
+// With this much variation, even three requests in a row can exceed the timeout, though rarely.
+func TestErraticSlowProviderRarelyGetsACopy(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
+	const runs, messages = 200, 100
+	runsWithCopies := 0
+	for seed := range uint64(runs) {
+		synctest.Test(t, func(t *testing.T) {
+			g := newQueuingGateway(1, 3400*time.Millisecond, 0.5)
+			g.rng = rand.New(rand.NewPCG(seed, 7))
+			site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: g, MayBeSmall: true})
+			site.deliver(messages, smsCampaigns["critical"])
+			if requests, _ := g.takeTotals(); requests > messages {
+				runsWithCopies++
+			}
+		})
+	}
+	t.Logf("%d of %d runs had copies", runsWithCopies, runs)
+	if runsWithCopies > runs/20 {
+		t.Errorf("%d of %d runs had copies, want at most %d", runsWithCopies, runs, runs/20)
+	}
+}
+
 // Some copies are inevitable here, because the requests are in flight before the slowdown shows.
 func TestProviderThatBecomesSlowIsOverrunOnlyOnce(t *testing.T) {
 	testenv.SkipIfShort(t)
@@ -246,7 +270,7 @@ func TestLargeProviderLosesLittleToTheCeiling(t *testing.T) {
 		roundTrips float64
 	}{
 		{"cold", 300 * time.Millisecond, func(*smsSite, *queuingGateway) {}, 3000, 2.5},
-		{"cold and slow", 3 * time.Second, func(*smsSite, *queuingGateway) {}, 300, 4},
+		{"cold and slow", 3 * time.Second, func(*smsSite, *queuingGateway) {}, 300, 6},
 		{"quiet", 200 * time.Millisecond, func(s *smsSite, _ *queuingGateway) { s.idle(20) }, 100, 0},
 		{"quiet and slow", time.Second, func(s *smsSite, _ *queuingGateway) { s.idle(20) }, 100, 1},
 		{"slower than it was", 12 * time.Second, func(s *smsSite, g *queuingGateway) {

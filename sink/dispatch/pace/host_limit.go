@@ -39,11 +39,6 @@ type Baseline struct {
 	onTargetSince time.Time
 }
 
-// targetDuration is how long a request may take under load, if it takes baseline without.
-func targetDuration(baseline, timeout time.Duration) time.Duration {
-	return baseline + (timeout-baseline)/3
-}
-
 // Value returns how many requests may be in flight.
 func (l HostLimit) Value() int { return int(l) }
 
@@ -54,7 +49,7 @@ func (l *HostLimit) RecordSuccess(r HostResponse, b *Baseline) {
 	if b.fastest == 0 || duration < b.fastest || *l == minHostLimit {
 		b.fastest = duration
 	}
-	target := targetDuration(b.fastest, r.Timeout)
+	target := b.fastest + (r.Timeout-b.fastest)/3
 	headroom := HostLimit(target) / HostLimit(duration)
 	if headroom >= 1 && r.StartedAt.After(b.onTargetSince) {
 		b.onTargetSince = r.StartedAt

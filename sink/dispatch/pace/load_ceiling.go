@@ -12,7 +12,7 @@ import "time"
 // Starting that limit low would not do. It grows only while it is in use, so the first burst after
 // quiet traffic would wait for several round trips. It also overshoots to about eight requests,
 // which a slow modem cannot serve in time. The estimate needs no load: responses within 300 ms show
-// that about 30 requests are safe, even if the provider serves them one at a time.
+// that about 20 requests are safe, even if the provider serves them one at a time.
 //
 // One account's requests may be slow because of their content. They therefore lower only that
 // account's ceiling, until those of a second account are slow too.
@@ -41,7 +41,7 @@ func NewLoadCeiling() *LoadCeiling { return &LoadCeiling{ceiling: initialLoadCei
 // flight, and inQueue those of them that waited in the same line as this one, such as its retries.
 //
 // A single line may fill the ceiling, and its requests may all hang. The other lines and accounts
-// then have a quarter more. If their requests succeed, that shows a higher load to be safe.
+// may then add half as many. If their requests succeed, that shows a higher load to be safe.
 func (c *LoadCeiling) Allows(account string, inAccount, inQueue int, isCritical bool) bool {
 	perQueue, total := loadLimits(c.ceilingOf(account), isCritical)
 	return inQueue < perQueue && inAccount < total
@@ -53,15 +53,21 @@ func (c *LoadCeiling) AllowsTotal(inFlight int, isCritical bool) bool {
 	return inFlight < total
 }
 
-// loadLimits lets critical messages exceed a ceiling by half. The target time is about a third of
-// the timeout, so even the largest load takes less than two thirds.
+// loadLimits lets critical messages exceed a ceiling by a quarter. Even the largest load thus takes
+// less than twice the target time.
 func loadLimits(ceiling float64, isCritical bool) (perQueue, total int) {
 	n := int(ceiling)
 	perQueue = n
 	if isCritical {
-		perQueue += max(n/2, 1)
+		perQueue += max(n/4, 1)
 	}
-	return perQueue, perQueue + max(n/4, 1)
+	return perQueue, perQueue + max(n/2, 1)
+}
+
+// targetDuration is how long a request may take under load. A third of the time up to the timeout,
+// as for a host, is too much: a few slow requests in a row then exceed the timeout.
+func (c *LoadCeiling) targetDuration(timeout time.Duration) time.Duration {
+	return c.baseline.value + (timeout-c.baseline.value)/5
 }
 
 func (c *LoadCeiling) ceilingOf(account string) float64 {
@@ -103,7 +109,7 @@ func (c *LoadCeiling) RecordSuccess(r FinishedRequest, nodeCount int) {
 		c.lower(r)
 	}
 
-	target := targetDuration(c.baseline.value, r.Timeout)
+	target := c.targetDuration(r.Timeout)
 	if duration > target {
 		return
 	}
@@ -113,7 +119,7 @@ func (c *LoadCeiling) RecordSuccess(r FinishedRequest, nodeCount int) {
 
 	// A response may be fast by luck, and a mean of few responses too. The other nodes see the same
 	// room for growth, so each takes only its part.
-	confidence := float64(c.mean.count) / float64(c.mean.count+1)
+	confidence := float64(c.mean.count) / float64(c.mean.count+2)
 	room := float64(target)/float64(max(duration, c.mean.value)) - 1
 	growth := max(room, 0) * confidence / float64(max(nodeCount, 1))
 
@@ -164,7 +170,7 @@ func (c *LoadCeiling) hasQueuedTooLong(r FinishedRequest) bool {
 
 // lower sets a ceiling to the load at which r would have met the target time.
 func (c *LoadCeiling) lower(r FinishedRequest) {
-	share := float64(targetDuration(c.baseline.value, r.Timeout)) / float64(r.Duration)
+	share := float64(c.targetDuration(r.Timeout)) / float64(r.Duration)
 	safe := min(max(float64(r.Load.inFlight)*share, 1), c.ceilingOf(r.Account), c.ceiling)
 	if c.suspect != "" && c.suspect != r.Account {
 		c.ceiling = safe
