@@ -107,7 +107,11 @@ func (r *run) serveProviders(w http.ResponseWriter, httpReq *http.Request) {
 		r.scheduleReport(req, resp)
 	}
 	w.WriteHeader(cmp.Or(resp.status, http.StatusCreated))
-	fmt.Fprint(w, cmp.Or(resp.body, `{"sid": "SM1"}`))
+	accepted := `{"sid": "SM1"}`
+	if r.situation.traffic == pushTraffic {
+		accepted = `{"name": "projects/northwind/messages/1"}`
+	}
+	fmt.Fprint(w, cmp.Or(resp.body, accepted))
 }
 
 func (r *run) textOf(req *http.Request) string {
