@@ -41,7 +41,8 @@ func TestProviderGetsRemainingTTL(t *testing.T) {
 		}))
 		tokenFile := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(tokenFile, []byte("hunter2"), 0o600))
-		file := appliancetest.NewConfigFile(t, fmt.Sprintf("providers: {sms: {preset: twilio, per_second: 10000, url: %q, "+
+		file := appliancetest.NewConfigFile(t, fmt.Sprintf("providers: {sms: {preset: twilio, url: %q, "+
+			"per_second: 10000, "+
 			"allow_cidrs: [127.0.0.1/32], token_file: %q, username: u, from: f}}\n", twilio.URL, tokenFile))
 		loaded, _, err := file.Files().Load()
 		must(t, "load the provider", err)

@@ -120,7 +120,8 @@ func (c *checker) checkVendorQueueIsShort() {
 
 		// A partition releases its requests at once, and a node that restarts begins a new schedule.
 		if wait := busy.end.Sub(r.start); c.isCalm(period{busy.start.Add(-clockSlack), r.start}) {
-			c.expect(wait <= maxWait, r.message, "%s waited %v in the vendor's queue from %s", r.id, wait, clock(r.start))
+			c.expect(wait <= maxWait, r.message,
+				"%s waited %v in the vendor's queue from %s", r.id, wait, clock(r.start))
 		}
 		busy.end = busy.end.Add(time.Duration(r.segmentCount) * time.Second / rate)
 	}
