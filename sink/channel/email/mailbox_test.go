@@ -278,6 +278,52 @@ func TestReportIsFoundBehindManyUnreadEmails(t *testing.T) {
 	})
 }
 
+func TestEmailThatCannotBeFetchedIsRetriedAndBlocksNoOther(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		mailbox := fakes.NewIMAPServer(t)
+		c := newMailboxChannel(t, mailbox.Address, mailbox.ClientTLSConfig())
+		poll := func(step string, wantErr bool, wantDownloads int, wantReports ...string) {
+			t.Helper()
+			var reports []string
+			downloads := 0
+			err := c.ReadMailbox(t.Context(),
+				func([]Report, error) {
+					downloads++
+					time.Sleep(maxMailboxReadDuration/4 + time.Second) // a poll has time for four emails
+				},
+				func(_ context.Context, r Report) error {
+					reports = append(reports, r.Address)
+					return nil
+				})
+			if (err != nil) != wantErr || downloads != wantDownloads || !slices.Equal(reports, wantReports) {
+				t.Errorf("%s: got %d downloads, the reports %q and the error %v", step, downloads, reports, err)
+			}
+		}
+
+		mailbox.UnreadableUID.Store(1)
+		mailbox.Deliver(t, timeoutBounce)
+		for range 5 {
+			mailbox.Deliver(t, "From: ben@example.org\nContent-Type: multipart/mixed; boundary=b\n\nHello\n")
+		}
+		mailbox.Deliver(t, abuseReport)
+		poll("first poll", true, 4)
+		poll("second poll", true, 2, "user@example.com")
+		poll("nothing new", true, 0)
+
+		mailbox.UnreadableUID.Store(0)
+		poll("readable again", false, 1, "louisl@larry.slip.umd.edu")
+		poll("afterward", false, 0)
+
+		mailbox.UnreadableUID.Store(8)
+		mailbox.Deliver(t, timeoutBounce)
+		poll("another unreadable email", true, 0)
+		if err := c.idleIMAPConn.addFlag(8, imap.FlagSeen); err != nil {
+			t.Fatal(err)
+		}
+		poll("after a person has marked it as read", false, 0)
+	})
+}
+
 func TestHugeSearchResultIsNotExpanded(t *testing.T) {
 	const last = math.MaxUint32
 	found := &imap.SearchData{

@@ -111,8 +111,10 @@ func checkPeoplesEmailsAreLeftAlone(t *testing.T, conn net.Conn, c *Channel, has
 	person.add("bounce", timeoutBounce)
 	person.add("by-provider-id", bounceOf("4ABCDEF"), imap.FlagFlagged)
 	person.add("own-bounce", bounceOf("personal"))
+	person.add("without-id", bounceOf(""))
+	person.add("unreadable", plainTextBounce)
 	person.add("with-file", "Content-Type: multipart/mixed; boundary=b\n"+letter)
-	poll(4, 3)
+	poll(6, 3)
 	poll(0, 0)
 
 	person.add("marked", letter, imap.FlagSeen, imap.FlagDeleted)
@@ -121,7 +123,8 @@ func checkPeoplesEmailsAreLeftAlone(t *testing.T, conn net.Conn, c *Channel, has
 	poll(0, 0)
 
 	want := map[string]string{"unread": "[]", "starred": `[\Flagged]`, "by-provider-id": `[\Flagged \Seen]`,
-		"own-bounce": "[]", "with-file": "[]", "marked": `[\Deleted \Seen]`}
+		"own-bounce": "[]", "without-id": "[]", "unreadable": `[\Seen]`, "with-file": "[]",
+		"marked": `[\Deleted \Seen]`}
 	if !hasUIDPlus {
 		want["complaint"] = `[\Deleted]`
 	}

@@ -24,6 +24,8 @@ type IMAPServer struct {
 	// RefusesInbox lets logins succeed and SELECT fail, as Microsoft 365 does for an app without
 	// access to the mailbox.
 	RefusesInbox atomic.Bool
+	// UnreadableUID is the UID of an email for which FETCH fails with NO. UIDs start at 1.
+	UnreadableUID atomic.Uint32
 	// Connections counts all connections, and OpenConnections those that have not ended.
 	Connections, OpenConnections atomic.Int32
 
@@ -116,6 +118,13 @@ func (s *imapSession) Select(name string, options *imap.SelectOptions) (*imap.Se
 		return nil, &imap.Error{Type: imap.StatusResponseTypeBad, Text: "User is authenticated but not connected."}
 	}
 	return s.UserSession.Select(name, options)
+}
+
+func (s *imapSession) Fetch(w *imapserver.FetchWriter, set imap.NumSet, options *imap.FetchOptions) error {
+	if uids, _ := set.(imap.UIDSet); uids.Contains(imap.UID(s.server.UnreadableUID.Load())) {
+		return &imap.Error{Type: imap.StatusResponseTypeNo, Text: "Some messages could not be fetched."}
+	}
+	return s.UserSession.Fetch(w, set, options)
 }
 
 func (s *imapSession) Close() error {
