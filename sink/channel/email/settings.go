@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/mail"
 	"slices"
+	"strings"
 
 	"forebay/wal/message"
 )
@@ -43,6 +44,11 @@ type Settings struct {
 // ParseSender parses Settings.From or Settings.ReplyTo. In the result, the domain is ASCII. The
 // error completes a sentence whose subject is the text.
 func ParseSender(text string) (*mail.Address, error) {
+	// ParseMailbox would take the start of a list for a display name. Outlook's lists have ";".
+	if list, _ := mail.ParseAddressList(strings.ReplaceAll(text, ";", ",")); len(list) > 1 {
+		return nil, errors.New("has more than one address; keep only one")
+	}
+
 	sender, err := message.ParseMailbox(text)
 	if err != nil {
 		return nil, errors.New(

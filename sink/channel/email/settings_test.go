@@ -1,6 +1,10 @@
 package email
 
-import "testing"
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
 
 func TestFromMustBeOwnOrAllowedAddress(t *testing.T) {
 	s := Settings{From: "Shop <shop@example.org>", AllowedFrom: []string{"Desk@example.org"}}
@@ -23,6 +27,24 @@ func TestFromMustBeOwnOrAllowedAddress(t *testing.T) {
 			if got := s.AllowsFrom(from, accountEntries); got != want {
 				t.Errorf("%q: got %v, want %v", from, got, want)
 			}
+		}
+	}
+}
+
+func TestSenderIsOneAddress(t *testing.T) {
+	for _, text := range []string{"sales@example.org, Support <help@example.org>",
+		"sales@example.org; Support <help@example.org>", "sales@example.org, help@example.org",
+		"Sales <sales@example.org>, Support <help@example.org>"} {
+		if got, err := ParseSender(text); !strings.Contains(fmt.Sprint(err), "more than one address") {
+			t.Errorf("%q: got %v, %v", text, got, err)
+		}
+	}
+	for text, wantName := range map[string]string{
+		"Acme, Inc. <help@example.org>":                   "Acme, Inc.",
+		`"sales@example.org, Support" <help@example.org>`: "sales@example.org, Support",
+	} {
+		if got, err := ParseSender(text); err != nil || got.Name != wantName {
+			t.Errorf("%q: got %v, %v", text, got, err)
 		}
 	}
 }
