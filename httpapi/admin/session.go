@@ -102,10 +102,11 @@ type loginState struct {
 
 // getLogin returns the caller's loginState, unless the request is for a login link.
 func (h *Handler) getLogin(req *Request, isTokenless bool) (any, error) {
+	// The page must not ask for a token that would travel in clear text.
+	if err := h.checkConnectionIsEncrypted(req.HTTP); err != nil {
+		return nil, err
+	}
 	if sessionID := req.Query("session"); sessionID != "" {
-		if err := h.checkConnectionIsEncrypted(req.HTTP); err != nil {
-			return nil, err
-		}
 		h.followLoginLink(req, sessionID)
 		return nil, nil
 	}

@@ -51,6 +51,7 @@ async function fetchJSON(method, path, body, { authorization, signal } = {}) {
       `The server responded with status ${response.status}.`,
   );
   error.status = response.status;
+  error.code = result.code;
   throw error;
 }
 
@@ -109,11 +110,17 @@ const breakerActions = {
   ],
 };
 
-/** fetchLoginState returns {required, logged_in, admin}, or undefined if there is no response. */
+/**
+ * fetchLoginState returns {required, logged_in, admin}, or undefined if there is no response. If
+ * the node would accept no token on this connection, the field refusal says why.
+ */
 function fetchLoginState() {
   return fetchJSON("GET", "login", undefined, { signal: AbortSignal.timeout(8000) }).catch(
-    // Only a proxy rejects this request, when its own login has ended.
-    (error) => ([401, 403].includes(error.status) ? { required: true } : undefined),
+    (error) => {
+      if (error.code === "forbidden") return { required: true, refusal: error.message };
+      // A proxy rejects this request when its own login has ended.
+      return [401, 403].includes(error.status) ? { required: true } : undefined;
+    },
   );
 }
 
@@ -179,6 +186,10 @@ export class AdminClient {
     this.allowedRoutes = new Set(routes.data);
     setText($("login"), state.logged_in ? "Log out" : "Log in");
     document.body.classList.toggle("login-required", Boolean(state.required));
+    if (state.refusal) {
+      for (const part of $("login-form").querySelectorAll(".fields, .buttons")) part.hidden = true;
+      setText($("login-error"), `You cannot log in here: ${state.refusal}.`);
+    }
     if (!state.required) this.onAccess();
     else if (!$("login-dialog").open) $("login-dialog").show();
   }

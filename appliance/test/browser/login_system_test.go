@@ -4,6 +4,7 @@ package browser
 
 import (
 	"context"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -20,6 +21,7 @@ import (
 	"forebay/appliance/test/testenv/proxytest"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/web"
 )
 
 // createToken creates the token anna-ROLE. A node's first token makes an open page reload itself,
@@ -96,6 +98,26 @@ func TestLogoutLeavesNoData(t *testing.T) {
 		return err
 	})))
 	checkOnlyLoginForm(t, ctx)
+}
+
+// TestCredentialsFromPublicAddressNeedTLSOrProxy shows that a node responds in this way.
+func TestPageAsksForNoTokenThatWouldBeRefused(t *testing.T) {
+	mux := http.NewServeMux()
+	mux.Handle("/", web.Handler())
+	mux.HandleFunc("/login", func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusForbidden)
+		_, _ = io.WriteString(w, `{"code":"forbidden","detail":"the request arrived without TLS"}`)
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+
+	ctx := newBrowserTab(t)
+	runActions(t, ctx, browsertest.Navigate(server.URL))
+	const hasControlsJS = `[...document.querySelectorAll("input, button")].some(e => e.checkVisibility())`
+	if evaluateJS[bool](t, ctx, hasControlsJS) {
+		t.Fatal("the page offers a login")
+	}
+	waitForText(t, ctx, "#login-error", "the request arrived without TLS")
 }
 
 // A browser that answered the Basic challenge of release 0.4.0 keeps sending the password.

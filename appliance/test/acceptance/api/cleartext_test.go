@@ -77,6 +77,7 @@ func TestCredentialsFromPublicAddressNeedTLSOrProxy(t *testing.T) {
 			{"GET", n.OpsURL + "/admin/v1/accounts", bearer, 200, 403},
 			{"GET", n.OpsURL + "/metrics", password, 200, 403},
 			{"GET", n.OpsURL + "/metrics", nil, 401, 403},
+			{"GET", n.OpsURL + "/login", nil, 200, 403},
 			{"POST", n.OpsURL + "/login", bearer, 204, 403},
 			{"GET", n.OpsURL + "/status.json", []string{"Cookie", cookies[0].Name + "=" + cookies[0].Value}, 200, 403},
 			{"GET", n.OpsURL + "/login?session=" + cookies[0].Value, nil, 303, 403},
