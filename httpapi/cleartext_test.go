@@ -11,7 +11,7 @@ import (
 )
 
 func TestKeyWithoutTLSIsForbiddenOnlyFromPublicAddress(t *testing.T) {
-	const publicIP = "192.0.2.1"
+	const publicIP, ownIP = "192.0.2.1", "192.0.2.2"
 	for name, c := range map[string]struct {
 		peer      string
 		configure func(*Limits)
@@ -19,6 +19,7 @@ func TestKeyWithoutTLSIsForbiddenOnlyFromPublicAddress(t *testing.T) {
 	}{
 		"public":      {publicIP, func(*Limits) {}, true},
 		"public IPv6": {"2001:db8::1", func(*Limits) {}, true},
+		"own address": {ownIP, func(*Limits) {}, false},
 		"private":     {"10.0.0.1", func(*Limits) {}, false},
 		"Tailscale":   {"100.100.1.1", func(*Limits) {}, false},
 		"https URL":   {publicIP, func(l *Limits) { l.HasHTTPSPublicURL = true }, false},
@@ -36,6 +37,7 @@ func TestKeyWithoutTLSIsForbiddenOnlyFromPublicAddress(t *testing.T) {
 				f.serve(t)
 				resume := f.listener.pause()
 				f.listener.defaultSourceIP = net.ParseIP(c.peer)
+				f.listener.localIP = net.ParseIP(ownIP)
 				resume()
 
 				isForbidden := c.isExposed && !usesTLS(t)

@@ -215,6 +215,8 @@ type pausableListener struct {
 	sourceIPs map[string]net.IP
 	// defaultSourceIP, if set, is reported for all other clients. It is guarded in the same way.
 	defaultSourceIP net.IP
+	// localIP is reported as the server's address on those connections. It is guarded likewise.
+	localIP net.IP
 }
 
 func (l *pausableListener) Accept() (net.Conn, error) {
@@ -228,7 +230,8 @@ func (l *pausableListener) Accept() (net.Conn, error) {
 		ip = l.defaultSourceIP
 	}
 	if ip != nil {
-		return remoteAddrConn{conn.(halfCloser), &net.TCPAddr{IP: ip, Port: conn.RemoteAddr().(*net.TCPAddr).Port}}, nil
+		remote := &net.TCPAddr{IP: ip, Port: conn.RemoteAddr().(*net.TCPAddr).Port}
+		return remoteAddrConn{conn.(halfCloser), remote, &net.TCPAddr{IP: l.localIP}}, nil
 	}
 	return conn, nil
 }
@@ -242,10 +245,11 @@ func (l *pausableListener) pause() (resume func()) {
 // remoteAddrConn overrides the remote address of a connection.
 type remoteAddrConn struct {
 	halfCloser
-	remote net.Addr
+	remote, local net.Addr
 }
 
 func (c remoteAddrConn) RemoteAddr() net.Addr { return c.remote }
+func (c remoteAddrConn) LocalAddr() net.Addr  { return c.local }
 
 // SyscallConn lets the event loop take a real connection.
 func (c remoteAddrConn) SyscallConn() (syscall.RawConn, error) {

@@ -86,7 +86,7 @@ func TestQueuedConnectionsGoStraightOntoEventLoop(t *testing.T) {
 					if noDelay == 0 || maxUnsent != maxUnsentBytes {
 						t.Errorf("TCP_NODELAY is %d, and TCP_NOTSENT_LOWAT %d", noDelay, maxUnsent)
 					}
-					_, _ = io.WriteString(w, r.RemoteAddr)
+					_, _ = fmt.Fprint(w, r.RemoteAddr, " to ", fast.conn.httpConn.LocalAddr())
 					fast.SendOrAbort(false)
 				}, nil
 			})
@@ -98,8 +98,9 @@ func TestQueuedConnectionsGoStraightOntoEventLoop(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got, _ := io.ReadAll(response.Body); string(got) != conn.LocalAddr().String() {
-				t.Errorf("the handler saw the client %s, want %s", got, conn.LocalAddr())
+			want := fmt.Sprint(conn.LocalAddr(), " to ", conn.RemoteAddr())
+			if got, _ := io.ReadAll(response.Body); string(got) != want {
+				t.Errorf("the handler saw a connection from %s, want %s", got, want)
 			}
 			if status := responseStatus(t, conn, otherRequest); status != http.StatusOK {
 				t.Errorf("net/http responded with %d", status)

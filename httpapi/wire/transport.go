@@ -95,6 +95,13 @@ func (t *transport) detach() error {
 	return err
 }
 
+func (t *transport) LocalAddr() net.Addr {
+	if t.Conn == nil {
+		return t.socket.LocalAddr()
+	}
+	return t.Conn.LocalAddr()
+}
+
 // CloseWrite half-closes the connection, which must be off the event loop.
 func (t *transport) CloseWrite() error { return closeWrite(t.Conn) }
 

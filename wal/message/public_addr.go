@@ -15,10 +15,11 @@ var unroutedNetworks = []netip.Prefix{
 	netip.MustParsePrefix("fec0::/10"),     // site-local (RFC 3879)
 }
 
-// PublicIP returns the IP address of a TCP peer if traffic to it may cross the internet. isPublic
-// is false for a Unix socket, and for a loopback, link-local or private address.
-func PublicIP(peer net.Addr) (_ netip.Addr, isPublic bool) {
-	tcp, ok := peer.(*net.TCPAddr)
+// PublicIP returns the IP address of conn's peer if traffic to it may cross the internet. isPublic
+// is false for a Unix socket, for a loopback, link-local or private address, and for the address of
+// conn's own end, because that traffic does not leave the machine.
+func PublicIP(conn net.Conn) (_ netip.Addr, isPublic bool) {
+	tcp, ok := conn.RemoteAddr().(*net.TCPAddr)
 	if !ok {
 		return netip.Addr{}, false
 	}
@@ -26,6 +27,11 @@ func PublicIP(peer net.Addr) (_ netip.Addr, isPublic bool) {
 	ip := tcp.AddrPort().Addr().Unmap().WithZone("")
 	contains := func(network netip.Prefix) bool { return network.Contains(ip) }
 	if !ip.IsGlobalUnicast() || ip.IsPrivate() || slices.ContainsFunc(unroutedNetworks, contains) {
+		return netip.Addr{}, false
+	}
+
+	// LocalAddr comes last, because it may cost a system call.
+	if local, ok := conn.LocalAddr().(*net.TCPAddr); ok && local.IP.Equal(tcp.IP) {
 		return netip.Addr{}, false
 	}
 	return ip, true

@@ -140,7 +140,7 @@ func forbidPlaintextPassword(c *pgconn.Config) {
 		ctx context.Context, c *pgconn.Config, conn net.Conn,
 	) (net.Conn, error) {
 		c.RequireAuth = noPlaintextPassword
-		if _, isPublic := message.PublicIP(conn.RemoteAddr()); isPublic {
+		if _, isPublic := message.PublicIP(conn); isPublic {
 			c.RequireAuth = anyMethod
 		}
 		return verify(ctx, c, conn)

@@ -77,7 +77,7 @@ func applyDefaultSSLMode(c *pgconn.Config, url string) {
 // verifyPublicServer makes the checks of verify-full, if conn leads to a public address. Nil roots
 // mean the system's.
 func verifyPublicServer(ctx context.Context, conn net.Conn, roots *x509.CertPool) error {
-	ip, isPublic := message.PublicIP(conn.RemoteAddr())
+	ip, isPublic := message.PublicIP(conn)
 	if !isPublic {
 		return nil
 	}

@@ -51,12 +51,16 @@ func (s *disguisedServer) realConfig() *pgconn.Config {
 	return c
 }
 
+// ownIP is the public address that the client seems to have.
+const ownIP = "192.0.2.9"
+
 type disguisedConn struct {
 	net.Conn
 	remote net.Addr
 }
 
 func (c disguisedConn) RemoteAddr() net.Addr { return c.remote }
+func (disguisedConn) LocalAddr() net.Addr    { return &net.TCPAddr{IP: net.ParseIP(ownIP)} }
 
 // DialContext refuses connections to the port 1.
 func (s *disguisedServer) DialContext(ctx context.Context, _, address string) (net.Conn, error) {
@@ -174,7 +178,7 @@ func TestServerWithoutTLSAtPublicAddressNeedsSSLMode(t *testing.T) {
 		"host=db.example", "postgres://db.internal:1,db.example:5432", "host=db.example sslmode=''",
 		"postgres://db.example?application_name=sslmode%3Ddisable", "host=db.example application_name=nosslmode=prefer")
 	s.want("plaintext", "postgres://10.0.0.1", "postgres://100.100.1.1", "postgres://[fd00::1]", "host=db.internal",
-		"postgres://db.example,db.internal", "postgres://db.example?sslmode=disable",
+		"postgres://"+ownIP, "postgres://db.example,db.internal", "postgres://db.example?sslmode=disable",
 		"postgres://db.example?connect_timeout=30&sslmode=prefer", "host=db.example sslmode = 'allow'")
 
 	serviceFile := filepath.Join(t.TempDir(), "services")
