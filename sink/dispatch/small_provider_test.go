@@ -358,3 +358,120 @@ func TestAccountAtTheCeilingGoesOnWhenOthersRaiseIt(t *testing.T) {
 		}
 	})
 }
+
+func TestAccountWhoseRequestsHangLeavesRoomForOthers(t *testing.T) {
+	for name, priorities := range map[string][]message.Priority{
+		"critical":       {message.Critical},
+		"two priorities": {message.Normal, message.High},
+		"all":            {message.Critical, message.Normal, message.High},
+	} {
+		for _, mean := range []time.Duration{time.Second, 2 * time.Second} {
+			for _, quietMessages := range []int{0, 5} {
+				t.Run(fmt.Sprintf("%s/%v/after %d", name, mean, quietMessages), func(t *testing.T) {
+					synctest.Test(t, func(t *testing.T) {
+						g := newQueuingGateway(unlimitedWorkers, mean, 0)
+						site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: g, MayBeSmall: true})
+						site.idle(quietMessages)
+						site.submit(18, func(i int, r *message.Record) {
+							r.Account, r.Body, r.Priority = "hanging", "hang", priorities[i%len(priorities)]
+						})
+						synctest.Wait()
+
+						for i := range 10 {
+							site.submit(1, nil)
+							time.Sleep(mean)
+							synctest.Wait()
+							if got := len(g.acceptedMessageBodies()) - quietMessages; got != i+1 {
+								t.Fatalf("the other account's message %d had to wait", i+1)
+							}
+						}
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestErrorsAtLargeProviderDoNotHoldUpTheNextMessage(t *testing.T) {
+	for name, c := range map[string]struct {
+		err    *sink.DeliveryError
+		policy dispatch.UnknownOutcomePolicy
+	}{
+		"400":           {err: responseError(sink.OutcomePermanentFailure, "400")},
+		"500":           {err: responseError(sink.OutcomeUnknown, "500")},
+		"500, no retry": {responseError(sink.OutcomeUnknown, "500"), dispatch.FailOnUnknownOutcome},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				p := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+					time.Sleep(time.Second)
+					if d.Record.Body == "bad" {
+						return new(*c.err)
+					}
+					return nil
+				}}
+				site := startSMSSite(t, 1,
+					dispatch.ChannelSettings{Channel: p, MayBeSmall: true, UnknownOutcomePolicy: c.policy})
+				site.submit(100, func(_ int, r *message.Record) { r.Body = "bad" })
+				site.submit(1, nil)
+
+				start := time.Now()
+				for len(p.acceptedMessageBodies()) == 0 {
+					time.Sleep(time.Second)
+					synctest.Wait()
+				}
+				t.Log(time.Since(start))
+				if elapsed := time.Since(start); elapsed > 12*time.Second {
+					t.Errorf("the good message took %v, want at most 12 s", elapsed)
+				}
+			})
+		})
+	}
+}
+
+func TestSmallProviderThatRecoversFromErrorsGetsNoCopies(t *testing.T) {
+	testenv.SkipIfShort(t)
+	testenv.SkipIfRace(t, testenv.TooSlowToRace)
+	const messages = 400
+	for _, errorTime := range []time.Duration{time.Millisecond, 100 * time.Millisecond, time.Second, 3 * time.Second} {
+		for _, sendTime := range []time.Duration{time.Second, 3 * time.Second} {
+			for _, before := range []int{0, 30} {
+				t.Run(fmt.Sprintf("%v/%v/after %d", errorTime, sendTime, before), func(t *testing.T) {
+					synctest.Test(t, func(t *testing.T) {
+						// The one worker responds 500 to 300 requests in a row.
+						g := newQueuingGateway(1, sendTime, 0)
+						var mu sync.Mutex
+						var requests, timeouts int
+						g.handler = func(ctx context.Context, _ *sink.Delivery) (err error) {
+							mu.Lock()
+							requests++
+							g.setMean(sendTime)
+							if requests > before && requests <= before+300 {
+								g.setMean(errorTime)
+								err = responseError(sink.OutcomeUnknown, "500")
+							}
+							wait := g.enqueue()
+							mu.Unlock()
+
+							if retry.Sleep(ctx, wait) != nil {
+								mu.Lock()
+								defer mu.Unlock()
+								timeouts++
+								return errorWithoutResponse(sink.OutcomeUnknown)
+							}
+							return err
+						}
+						site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: g, MayBeSmall: true})
+						site.deliver(messages, nil)
+
+						t.Logf("%d in flight", g.takeMaxInFlight())
+						if accepted, _ := g.countAcceptedAndDuplicated(); accepted != messages || timeouts > 0 {
+							t.Errorf("%d messages arrived, and %d requests timed out; want %d and 0",
+								accepted, timeouts, messages)
+						}
+					})
+				})
+			}
+		}
+	}
+}

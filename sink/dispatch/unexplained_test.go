@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -14,25 +15,40 @@ import (
 )
 
 // webPageProvider responds with an unexplained 200 while showsPage is set, and to the body "odd".
+// Unlike that page, its responses to the bodies "unknown shape" and "partly sent" are its own.
 type webPageProvider struct {
 	fakeChannel
 	showsPage atomic.Bool
 	pages     atomic.Int32
 }
 
+var unexplainedBodies = []string{"odd", "unknown shape", "partly sent"}
+
 func newWebPageProvider() *webPageProvider {
 	p := &webPageProvider{}
 	p.handler = func(_ context.Context, d *sink.Delivery) error {
 		time.Sleep(50 * time.Millisecond)
-		if !p.showsPage.Load() && d.Record.Body != "odd" {
+		if !p.showsPage.Load() && !slices.Contains(unexplainedBodies, d.Record.Body) {
 			return nil
 		}
 		p.pages.Add(1)
 		err := responseError(sink.OutcomeUnknown, "200")
 		err.IsUnexplained = true
+		if d.Record.Body == "partly sent" {
+			err.ChannelCode += message.PartlySentSuffix
+		}
 		return err
 	}
 	return p
+}
+
+func (p *webPageProvider) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
+	result, err := p.fakeChannel.Send(ctx, d)
+	result.ResponseFormat = "JSON"
+	if err != nil && d.Record.Body != "unknown shape" {
+		result.ResponseFormat = "other"
+	}
+	return result, err
 }
 
 func (s *smsSite) trickle(n int, interval time.Duration, edit func(i int, r *message.Record)) {
@@ -123,4 +139,54 @@ func TestMessagesOutlastMaintenancePage(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestProvidersOwnResponsesAreNoOutage(t *testing.T) {
+	for _, body := range []string{"unknown shape", "partly sent"} {
+		t.Run(body, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				p := newWebPageProvider()
+				site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: p, MayBeSmall: true})
+				site.idle(1)
+				site.submit(10, func(_ int, r *message.Record) { r.Body = body })
+				time.Sleep(time.Hour)
+				if pages, pending := p.pages.Load(), site.store.pendingCount(); pages != 20 || pending > 0 {
+					t.Errorf("10 messages caused %d requests, and %d are pending; want 20 and 0", pages, pending)
+				}
+			})
+		})
+	}
+}
+
+// withOwnCredentials makes a message the account's, and sends it with that account's credentials.
+func withOwnCredentials(account, body string) func(int, *message.Record) {
+	return func(_ int, r *message.Record) { r.Account, r.Destination, r.Body = account, "sms:"+account, body }
+}
+
+func TestOtherCredentialsSuccessStartsNoOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newWebPageProvider()
+		site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: p, MayBeSmall: true, IsPerAccount: true})
+		site.deliver(1, withOwnCredentials("a", "good"))
+		site.submit(10, withOwnCredentials("b", "odd"))
+		time.Sleep(time.Hour)
+		if pages, pending := p.pages.Load(), site.store.pendingCount(); pages != 20 || pending > 0 {
+			t.Errorf("10 messages caused %d requests, and %d are pending; want 20 and 0", pages, pending)
+		}
+	})
+}
+
+func TestOtherCredentialsSuccessEndsNoOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newWebPageProvider()
+		site := startSMSSite(t, 1, dispatch.ChannelSettings{Channel: p, MayBeSmall: true, IsPerAccount: true})
+		site.deliver(1, withOwnCredentials("b", "good"))
+		time.Sleep(time.Hour)
+
+		site.submit(10, withOwnCredentials("b", "odd"))
+		site.trickle(600, 500*time.Millisecond, withOwnCredentials("a", "good"))
+		if pending := site.store.pendingCount(); pending != 10 {
+			t.Errorf("%d of 10 messages wait for the end of the maintenance", pending)
+		}
+	})
 }

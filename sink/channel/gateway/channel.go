@@ -151,6 +151,7 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	}
 
 	result, err := c.classifyResponse(resp, &r.Message, secrets)
+	result.ResponseFormat = resp.format()
 	if err == nil && d.IsProviderTest { // an error already quotes the response
 		secrets = slices.Concat(secrets, c.wordsToRedact)
 		result.ResponseExcerpt = sink.SanitizedExcerpt(string(resp.body), secrets...)
@@ -211,7 +212,7 @@ func (c *Channel) doRequest(
 	}
 	defer resp.Body.Close()
 
-	result := response{status: resp.StatusCode,
+	result := response{status: resp.StatusCode, contentType: resp.Header.Get("Content-Type"),
 		retryAfter: sink.ParseRetryAfter(resp.Header, time.Now(), maxRetryAfter)}
 	if result.status == http.StatusSwitchingProtocols {
 		// Do not read the body of a 101 Switching Protocols response. That body is the raw

@@ -20,6 +20,8 @@ type LoadCeiling struct {
 	ceiling float64
 	// whileRejecting is added to the ceiling until the next success. See RecordRejection.
 	whileRejecting float64
+	// rejectionTime is how long the rejections since that success took at the ceiling itself.
+	rejectionTime movingAverage
 	// suspect is the last account whose requests were too slow, or "". It has suspectCeiling.
 	suspect        string
 	suspectCeiling float64
@@ -48,13 +50,16 @@ func (c *LoadCeiling) Allows(account string, inAccount, inQueue int, isCritical 
 }
 
 // AllowsTotal is the part of the ceiling that concerns all accounts together. See Allows.
-func (c *LoadCeiling) AllowsTotal(inFlight int, isCritical bool) bool {
-	_, total := loadLimits(c.ceiling+c.whileRejecting, isCritical)
-	return inFlight < total
+//
+// ofBusiest counts the requests of the account that has the most in flight. With several lines or
+// critical messages, it may use up the total. The other accounts keep their room even then.
+func (c *LoadCeiling) AllowsTotal(inFlight, ofBusiest int, isCritical bool) bool {
+	perQueue, total := loadLimits(c.ceiling+c.whileRejecting, isCritical)
+	return inFlight < total || inFlight-ofBusiest < total-perQueue
 }
 
-// loadLimits lets critical messages exceed a ceiling by a quarter. Even the largest load thus takes
-// less than twice the target time.
+// loadLimits lets critical messages exceed a ceiling by a quarter. An account's largest load thus
+// takes less than twice the target time.
 func loadLimits(ceiling float64, isCritical bool) (perQueue, total int) {
 	n := int(ceiling)
 	perQueue = n
@@ -97,7 +102,7 @@ func (c *LoadCeiling) RecordSuccess(r FinishedRequest, nodeCount int) {
 	// in flight may have arrived after this one, or may have been rejected at once.
 	servedMeanwhile := c.successes - r.Load.successes
 	c.successes++
-	c.whileRejecting = 0
+	c.whileRejecting, c.rejectionTime = 0, movingAverage{}
 
 	duration := max(r.Duration, time.Millisecond)
 	c.mean.add(duration)
@@ -142,14 +147,25 @@ func (c *LoadCeiling) RecordSuccess(r FinishedRequest, nodeCount int) {
 	}
 }
 
-// RecordRejection records a request whose message the provider has rejected.
+// RecordRejection records a request to which the provider has responded with an error.
 //
 // Even a modem rejects a bad number quickly, so that shows no load to be safe. But thousands of bad
-// numbers must not hold up the next good one. While nothing else fills the ceiling, it therefore
-// grows by half in about a second.
-func (c *LoadCeiling) RecordRejection(load LoadAtStart, duration time.Duration) {
-	if load.inFlight >= int(c.ceiling+c.whileRejecting) {
-		c.whileRejecting += min(duration.Seconds(), 1) / 2
+// messages must not hold up the next good one. While nothing else fills the ceiling, it therefore
+// grows by half in about a second. It stops when the added load slows the rejections down, because
+// the requests then queue at the provider, and would time out there once it sends again.
+func (c *LoadCeiling) RecordRejection(r FinishedRequest) {
+	if r.Load.successes != c.successes {
+		return // it may have waited for those
+	}
+	if c.whileRejecting < 1 {
+		c.rejectionTime.add(r.Duration)
+	}
+
+	usual := c.rejectionTime.value
+	hasQueued := r.Duration > min(usual+usual/4, c.targetDuration(r.Timeout))
+	isInUse := 2*float64(r.Load.inFlight) > c.ceiling+c.whileRejecting
+	if isInUse && !hasQueued {
+		c.whileRejecting += min(usual.Seconds(), 1) / 2
 	}
 }
 

@@ -4,10 +4,12 @@
 // Such a response has one of two causes. The provider may accept messages in a way that its
 // configuration does not describe, and each retry then sends another copy. Or a maintenance page or
 // a proxy responds in its place, and nothing is sent. Only the provider's history tells them apart:
-// a maintenance page replaces responses that were understood, and does so for every message.
+// a maintenance page replaces responses that were understood with another kind of response, and
+// does so for every message.
 package unexplained
 
 import (
+	"strings"
 	"time"
 
 	"forebay/sink"
@@ -37,22 +39,30 @@ const (
 	Fail
 )
 
-// Tracker follows the responses of one provider. The zero value is ready to use. It reads no clock,
-// and is not safe for concurrent use.
+// Tracker follows the responses of one provider to one set of credentials. The zero value is ready
+// to use. It reads no clock, and is not safe for concurrent use.
 type Tracker struct {
 	// workedAt is when the provider was last known to accept messages, or zero if it never was.
 	workedAt time.Time
-	// streak counts the messages that have had an unexplained response since workedAt.
+	// format is the sink.SendResult.ResponseFormat of the last accepted message.
+	format string
+	// streak counts the messages that have had a response in another format since workedAt.
 	streak int
 }
 
 // RecordAccepted records that the provider has accepted a message.
-func (t *Tracker) RecordAccepted(now time.Time) { *t = Tracker{workedAt: now} }
+func (t *Tracker) RecordAccepted(format string, now time.Time) {
+	*t = Tracker{workedAt: now, format: format}
+}
 
 // Judge records the unexplained response err. s is the message's state before the attempt.
-func (t *Tracker) Judge(s *message.State, err *sink.DeliveryError, now time.Time) Verdict {
+func (t *Tracker) Judge(
+	s *message.State, err *sink.DeliveryError, format string, now time.Time,
+) Verdict {
 	earlier, lastAt := earlierResponses(s)
-	if !lastAt.After(t.workedAt) {
+	isProvidersOwn := (format != "" && format == t.format) ||
+		strings.HasSuffix(err.ChannelCode, message.PartlySentSuffix)
+	if !isProvidersOwn && !lastAt.After(t.workedAt) {
 		t.streak++
 	}
 
@@ -60,17 +70,17 @@ func (t *Tracker) Judge(s *message.State, err *sink.DeliveryError, now time.Time
 	// restart, a reload and a takeover, which the Tracker does not.
 	wasInOutage := earlier >= maxResponses && s.CurrentProvider == "" &&
 		s.Error != nil && s.Error.Message == err.Text
-	if wasInOutage && t.workedAt.IsZero() {
+	if !isProvidersOwn && wasInOutage && t.workedAt.IsZero() {
 		*t = Tracker{workedAt: now, streak: messagesForOutage}
 	}
 
-	hasWorked := !t.workedAt.IsZero()
+	mayBeOutage := !isProvidersOwn && !t.workedAt.IsZero()
 	switch {
-	case hasWorked && t.streak >= messagesForOutage:
+	case mayBeOutage && t.streak >= messagesForOutage:
 		return WaitForRecovery
 	case earlier+1 >= maxResponses:
 		return Fail
-	case hasWorked:
+	case mayBeOutage:
 		return RetryLater
 	}
 	return Retry

@@ -97,3 +97,50 @@ func TestSecondUnexplainedResponseFailsMessageAndSendsItsFallback(t *testing.T) 
 		})
 	}
 }
+
+func TestOnlyAnotherKindOfResponseIsAnOutage(t *testing.T) {
+	testenv.SkipIfShort(t)
+	const jsonType = "application/json"
+	for name, c := range map[string]struct {
+		status                  int
+		contentType, body, want string
+	}{
+		"success without the ID": {http.StatusOK, jsonType + "; charset=utf-8", ` {"parts": [{"id": "a"}]}`, "failed"},
+		"web page":               {http.StatusOK, "text/html", "<html>Back soon</html>", "sent"},
+		"text labeled as JSON":   {http.StatusOK, jsonType, "Back soon", "sent"},
+		"a proxy's JSON":         {http.StatusOK, "text/plain", `{"back": "soon"}`, "sent"},
+		"redirect":               {http.StatusFound, jsonType, `{}`, "sent"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+				var isUnexplained atomic.Bool
+				n := startWithOwnGateway(t, func(w http.ResponseWriter, r *http.Request) {
+					if !isUnexplained.Load() {
+						respondWithID(w, r)
+						return
+					}
+					w.Header().Set("Content-Type", c.contentType)
+					w.WriteHeader(c.status)
+					_, _ = io.WriteString(w, c.body)
+				})
+				n.MustSubmit(smsSubmission("first", acceptance.PhoneNumber(0)))
+				time.Sleep(time.Second)
+
+				isUnexplained.Store(true)
+				var ids []string
+				for i := range 3 {
+					ids = append(ids, n.MustSubmit(smsSubmission("first", acceptance.PhoneNumber(i+1))))
+				}
+				time.Sleep(time.Minute)
+				isUnexplained.Store(false)
+				time.Sleep(2 * time.Minute)
+
+				for _, id := range ids {
+					if m := n.GetMessage(id); fmt.Sprint(m.Status) != c.want {
+						t.Errorf("got %+v, want it %s", m, c.want)
+					}
+				}
+			})
+		})
+	}
+}
