@@ -234,15 +234,15 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 				streams[i].Account = 0
 			}
 		}
+		channel := rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).Draw(rt, "channel")
+		outageEnd := outage + genSecondsUpTo(240).Draw(rt, "outage length")
+		outageResponse := errorsByCode[anyResponse.Draw(rt, "response in the outage")]
 		traffic := trafficSimulation{
-			channel: rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).
-				Draw(rt, "channel"),
+			channel:  channel,
 			duration: duration,
 			messages: generateMessages(duration, streams),
 			provider: chainProviders(
-				temporarilyRejectingProvider(outage, outage+genSecondsUpTo(240).Draw(rt, "outage length"),
-					matchAnyMessage,
-					errorsByCode[anyResponse.Draw(rt, "response in the outage")]),
+				temporarilyRejectingProvider(outage, outageEnd, matchAnyMessage, outageResponse),
 				rejectBadMessages(errorsByCode[anyResponse.Draw(rt, "response to bad messages")]),
 				rateLimitedProvider(rapid.SampledFrom([]int{1000, 1, 5}).Draw(rt, "rate"),
 					keyFuncsByScope[anyKey.Draw(rt, "rate by")])),
@@ -259,7 +259,9 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 				rt.Fatalf("a message of %+v waited %v for its first attempt",
 					*m.messageStream, firstAttemptAt-m.arrivedAt)
 			}
-			if !m.ShouldBeRejected && m.state.Status == message.Failed {
+			// A second unexplained response fails a message, unless earlier successes show an outage.
+			mayHaveArrived := outageResponse.IsUnexplained && m.state.MaybeSent
+			if !m.ShouldBeRejected && m.state.Status == message.Failed && !mayHaveArrived {
 				rt.Fatalf("a good message of %+v has failed", *m.messageStream)
 			}
 		}
