@@ -34,6 +34,9 @@ func newWebPageProvider() *webPageProvider {
 		p.pages.Add(1)
 		err := responseError(sink.OutcomeUnknown, "200")
 		err.IsUnexplained = true
+		if d.Record.Body == "unknown shape" {
+			err.Cause = fmt.Errorf(`{"parts": [%q]}`, d.Record.ID)
+		}
 		if d.Record.Body == "partly sent" {
 			err.ChannelCode += message.PartlySentSuffix
 		}

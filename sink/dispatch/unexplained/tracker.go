@@ -2,10 +2,10 @@
 // the provider's rules explains (sink.Classification.IsUnexplained).
 //
 // Such a response has one of two causes. The provider may accept messages in a way that its
-// configuration does not describe, and each retry then sends another copy. Or a maintenance page or
-// a proxy responds in its place, and nothing is sent. Only the provider's history tells them apart:
-// a maintenance page replaces responses that were understood with another kind of response, and
-// does so for every message.
+// configuration does not describe, and each retry then sends another copy. Or it has an outage,
+// such as a maintenance page or a lack of credit, and nothing is sent. Only the provider's history
+// tells them apart: an outage replaces responses that were understood, for every message.
+// Responses that have the format of a success, and differ for each message as IDs do, show none.
 package unexplained
 
 import (
@@ -46,8 +46,10 @@ type Tracker struct {
 	workedAt time.Time
 	// format is the sink.SendResult.ResponseFormat of the last accepted message.
 	format string
-	// streak counts the messages that have had a response in another format since workedAt.
+	// streak counts the messages in a row whose responses suggest an outage.
 	streak int
+	// lastText is the response to the last of them.
+	lastText string
 }
 
 // RecordAccepted records that the provider has accepted a message.
@@ -60,21 +62,20 @@ func (t *Tracker) Judge(
 	s *message.State, err *sink.DeliveryError, format string, now time.Time,
 ) Verdict {
 	earlier, lastAt := earlierResponses(s)
-	isProvidersOwn := (format != "" && format == t.format) ||
-		strings.HasSuffix(err.ChannelCode, message.PartlySentSuffix)
-	if !isProvidersOwn && !lastAt.After(t.workedAt) {
-		t.streak++
+	isPartlySent := strings.HasSuffix(err.ChannelCode, message.PartlySentSuffix)
+	if !isPartlySent && !lastAt.After(t.workedAt) {
+		t.addToStreak(format, err.Error())
 	}
 
 	// Only an outage lets a message outlive its last allowed response. The outage thus survives a
 	// restart, a reload and a takeover, which the Tracker does not.
 	wasInOutage := earlier >= maxResponses && s.CurrentProvider == "" &&
 		s.Error != nil && s.Error.Message == err.Text
-	if !isProvidersOwn && wasInOutage && t.workedAt.IsZero() {
+	if !isPartlySent && wasInOutage && t.workedAt.IsZero() {
 		*t = Tracker{workedAt: now, streak: messagesForOutage}
 	}
 
-	mayBeOutage := !isProvidersOwn && !t.workedAt.IsZero()
+	mayBeOutage := !isPartlySent && !t.workedAt.IsZero()
 	switch {
 	case mayBeOutage && t.streak >= messagesForOutage:
 		return WaitForRecovery
@@ -84,6 +85,16 @@ func (t *Tracker) Judge(
 		return RetryLater
 	}
 	return Retry
+}
+
+// addToStreak counts a message's response. Once there is an outage, only a success ends it.
+func (t *Tracker) addToStreak(format, text string) {
+	looksLikeSuccess := format == t.format && text != t.lastText
+	if looksLikeSuccess && t.streak < messagesForOutage {
+		t.streak = 0
+	}
+	t.streak++
+	t.lastText = text
 }
 
 // earlierResponses returns how many unexplained responses a message has had, and when the last one

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -98,15 +99,16 @@ func TestSecondUnexplainedResponseFailsMessageAndSendsItsFallback(t *testing.T) 
 	}
 }
 
-func TestOnlyAnotherKindOfResponseIsAnOutage(t *testing.T) {
+func TestMessagesWaitUnlessResponsesLookLikeSuccesses(t *testing.T) {
 	testenv.SkipIfShort(t)
 	const jsonType = "application/json"
 	for name, c := range map[string]struct {
 		status                  int
 		contentType, body, want string
 	}{
-		"success without the ID": {http.StatusOK, jsonType + "; charset=utf-8", ` {"parts": [{"id": "a"}]}`, "failed"},
-		"web page":               {http.StatusOK, "text/html", "<html>Back soon</html>", "sent"},
+		"success without the ID": {http.StatusOK, jsonType + "; charset=utf-8", ` {"parts": [{"id": "ID"}]}`, "failed"},
+		"the provider's error":   {http.StatusOK, jsonType, `{"error": "No credit left"}`, "sent"},
+		"web page":               {http.StatusOK, "text/html", "<html>Back soon. Request ID</html>", "sent"},
 		"text labeled as JSON":   {http.StatusOK, jsonType, "Back soon", "sent"},
 		"a proxy's JSON":         {http.StatusOK, "text/plain", `{"back": "soon"}`, "sent"},
 		"redirect":               {http.StatusFound, jsonType, `{}`, "sent"},
@@ -114,6 +116,7 @@ func TestOnlyAnotherKindOfResponseIsAnOutage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 				var isUnexplained atomic.Bool
+				var lastID atomic.Int32
 				n := startWithOwnGateway(t, func(w http.ResponseWriter, r *http.Request) {
 					if !isUnexplained.Load() {
 						respondWithID(w, r)
@@ -121,7 +124,7 @@ func TestOnlyAnotherKindOfResponseIsAnOutage(t *testing.T) {
 					}
 					w.Header().Set("Content-Type", c.contentType)
 					w.WriteHeader(c.status)
-					_, _ = io.WriteString(w, c.body)
+					_, _ = io.WriteString(w, strings.ReplaceAll(c.body, "ID", fmt.Sprint(lastID.Add(1))))
 				})
 				n.MustSubmit(smsSubmission("first", acceptance.PhoneNumber(0)))
 				time.Sleep(time.Second)
