@@ -179,9 +179,10 @@ func (reg *Registry) syncLocalBreakerLocked(
 	case !isKnownService && reportedOpen:
 		reg.restoreOpenStateLocked(s, now)
 	case s.Phase == PhaseOpen && len(replicatedBreaker.OpenOnNodes) == 0:
-		if reportingNode != self && slices.Contains(previousState.OpenOnNodes, self) {
-			// Another node's probe succeeded. If this node's requests to the service still fail,
-			// the breaker will soon trip again.
+		if reportingNode != self && len(previousState.OpenOnNodes) > 0 {
+			// Another node's probe succeeded. This node may be waiting for that probe's timeout,
+			// even if its own trip is not replicated yet. If its requests to the service still
+			// fail, the breaker will soon trip again.
 			s.Reset(now)
 		}
 	case s.Phase == PhaseOpen && !s.ProbeInFlight:
