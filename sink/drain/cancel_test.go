@@ -87,6 +87,69 @@ func TestDrainResumesAfterMessageCancellationTimesOut(t *testing.T) {
 	})
 }
 
+// startDuringOutage returns a drain whose only worker has read a message and keeps failing to insert
+// it. The worker's copy of the message lacks any later change to the WAL.
+func startDuringOutage(t *testing.T, peers fakePeers) (p *simulatedProcess, id message.ID, endOutage func()) {
+	f := newFixture(t)
+	var isUp atomic.Bool
+	f.store.BeforeInsert = func(context.Context) error {
+		if isUp.Load() {
+			return nil
+		}
+		return &sink.UnavailableError{Err: errors.New("connection refused")}
+	}
+
+	p = f.start(drain.Config{Workers: 1, Replicator: peers})
+	id = f.appendMessageCopies(webhookMessage("a"), 1)[0]
+	time.Sleep(5 * time.Second)
+
+	return p, id, func() {
+		isUp.Store(true)
+		time.Sleep(5 * time.Second)
+	}
+}
+
+// Lookups have shown the message as canceled, although Cancel's own insert has failed.
+func TestMessageStaysCanceledWhicheverInsertSucceeds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, id, endOutage := startDuringOutage(t, fakePeers{haveStaleReplicas: true})
+		defer p.stop()
+
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+		defer cancel()
+		if _, err := p.Cancel(ctx, id); !errors.Is(err, message.ErrUnavailable) {
+			t.Fatalf("cancel during the outage: %v", err)
+		}
+
+		endOutage()
+		if got := p.store.status(id); got != message.Canceled {
+			t.Errorf("the message was stored as %v", got)
+		}
+	})
+}
+
+func TestMessageStaysCanceledIfRepeatedCancellationFails(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, id, endOutage := startDuringOutage(t, fakePeers{})
+		defer p.stop()
+		if _, err := p.Cancel(t.Context(), id); err != nil {
+			t.Fatal(err)
+		}
+
+		p.mu.Lock()
+		p.walFull = true
+		p.mu.Unlock()
+		if _, err := p.Cancel(t.Context(), id); err == nil {
+			t.Fatal("Cancel succeeded although the WAL is full")
+		}
+
+		endOutage()
+		if got := p.store.status(id); got != message.Canceled {
+			t.Errorf("the message was stored as %v", got)
+		}
+	})
+}
+
 // A message that may have been stored may also have been sent, even if the store lacks the message,
 // because a failover may have lost it.
 func TestMessageFromBeforeRestartIsMaybeSentIfDue(t *testing.T) {
