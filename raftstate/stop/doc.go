@@ -1,0 +1,3 @@
+// Package stop is the journal of stops: the recent cancellations, erasures and changes to
+// suppression lists.
+package stop

@@ -1,0 +1,122 @@
+package stop
+
+import (
+	"cmp"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// Stop is one entry of the journal. Exactly one of IDs, Cutoff, Entries, Open, Start and Forget is
+// set. A Stop in the journal is immutable.
+type Stop struct {
+	// Position orders the stops. The journal sets it, and it keeps increasing across restores.
+	Position uint64 `json:"position,omitzero"`
+	// Nonce is random. The journal ignores a stop whose Nonce it already has.
+	Nonce uint64    `json:"nonce"`
+	At    time.Time `json:"at"` // when the request arrived, by its node's clock
+	// Account is the account whose share of the journal the stop uses, and the only one whose
+	// messages it can cover. It is empty for an operator's erasure or cancellation by ID, and for a
+	// keyword at a shared number.
+	Account string `json:"account,omitzero"`
+
+	// IDs cancels messages, with their fallbacks and their deliveries.
+	IDs []message.ID `json:"ids,omitzero"`
+	// Copies also cancels the other IDs under which the one message in IDs was accepted.
+	Copies *Copies `json:"copies,omitzero"`
+	Cutoff *Cutoff `json:"cutoff,omitzero"`
+	// Erases means that the messages which IDs or Cutoff cover are erased too. Such a Cutoff has no
+	// ClientRef, and also covers callbacks.
+	Erases bool `json:"erases,omitzero"`
+
+	// Entries has up to MaxEntries changes to suppression lists: only additions, or only removals.
+	Entries []ListChange `json:"entries,omitzero"`
+	// Open is a STOP whose accounts are not all known.
+	Open *Sender `json:"open,omitzero"`
+	// IsLate means that the additions in Entries, or Open, are recorded some time after At. The
+	// journal then leaves out what a START or a removal has lifted since At.
+	IsLate bool    `json:"late,omitzero"`
+	Start  *Start  `json:"start,omitzero"`
+	Forget *Forget `json:"forget,omitzero"`
+}
+
+// MaxEntries is the most list changes or IDs that one stop has.
+const MaxEntries = 1000
+
+// Copies identifies the messages that retries of one request have left on different nodes.
+type Copies struct {
+	// KeyHash is the result of HashKey. An idempotency key can contain personal data.
+	KeyHash string `json:"key_hash"`
+	// Window is how far apart two IDs can be that a key links. Later, the key may be used again.
+	Window time.Duration `json:"window,format:nano"`
+}
+
+// Cutoff cancels what an account had submitted when the request arrived.
+type Cutoff struct {
+	ClientRef string       `json:"client_ref,omitzero"` // empty for all of the account's messages
+	Mode      message.Mode `json:"mode,omitzero"`
+	// LastIDs has the last ID of each node that responded. Only the messages of the other nodes are
+	// judged by the clock.
+	LastIDs []message.ID `json:"last_ids,omitzero"`
+}
+
+// ListChange is a message.Suppression that is encoded with all of its fields.
+type ListChange struct {
+	Account   string                   `json:"account"`
+	Address   string                   `json:"address"`
+	Reason    string                   `json:"reason,omitzero"`
+	CreatedAt time.Time                `json:"created_at,omitzero"`
+	Scope     message.SuppressionScope `json:"scope,omitzero"`
+	Provider  string                   `json:"provider,omitzero"`
+	OnlyScope bool                     `json:"only_scope,omitzero"`
+}
+
+// Sender is a person who has sent a keyword through a provider.
+type Sender struct {
+	Provider    string `json:"provider"`
+	PhoneNumber string `json:"phone_number"` // in E.164 format
+}
+
+// Start is the keyword START. It lifts the sender's STOPs up to Stop.At.
+type Start struct {
+	Sender Sender `json:"sender"`
+	// Key is the same for each repeat of the reply, which a store ignores for KeyTTL.
+	Key    string        `json:"key"`
+	KeyTTL time.Duration `json:"key_ttl,format:nano"`
+}
+
+// Forget removes an erased person from the journal, and from every suppression list.
+type Forget struct {
+	// Address and Campaigns say what the journal must remove. It keeps neither field.
+	Address   string     `json:"address,omitzero"`
+	Campaigns []Campaign `json:"campaigns,omitzero"` // those whose last message has been erased
+	// AddressHash is a keyed hash of Address, by which the entries are found after a restore.
+	AddressHash string `json:"address_hash,omitzero"`
+	// ServerID is the database server on which the erasure has already removed the entries.
+	ServerID string `json:"server_id,omitzero"`
+}
+
+// Campaign names the messages of an account that share a client_ref.
+type Campaign struct {
+	Account   string `json:"account"`
+	ClientRef string `json:"client_ref"`
+}
+
+// IsCancellation reports whether s cancels or erases messages.
+func (s *Stop) IsCancellation() bool { return len(s.IDs) > 0 || s.Cutoff != nil }
+
+// IsLift reports whether s is a START or a removal, which lets messages be sent again.
+func (s *Stop) IsLift() bool {
+	return s.Start != nil || (len(s.Entries) > 0 && s.Entries[0].Reason == "")
+}
+
+// IsAfter reports whether a message was accepted before s, which must have a Cutoff.
+func (s *Stop) IsAfter(id message.ID) bool {
+	for _, last := range s.Cutoff.LastIDs {
+		if last.Node() == id.Node() {
+			// The rest of the ID differs for an event's deliveries and for a fallback.
+			return cmp.Or(id.Time().Compare(last.Time()), cmp.Compare(id.Counter(), last.Counter())) <= 0
+		}
+	}
+	return id.Time().Before(s.At.Truncate(time.Millisecond))
+}
