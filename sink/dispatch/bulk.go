@@ -275,5 +275,6 @@ func (d *Dispatcher) recordReservedChanges(ctx context.Context, batch []sink.Del
 		return err
 	}
 	d.onChangesRecorded(batch)
+	d.startAttempts()
 	return nil
 }

@@ -24,10 +24,13 @@ func (r retryRules) retryDeferredRecipients(c *sink.DeliveryChange, result sink.
 	scheduleRetry(c, sink.HoldReasonRetry, max(r.backoff(1), result.RetryAfter), 0)
 }
 
-// refreshRecipientStates replaces the recipients' states of a picked entry with the stored ones.
-func (d *Dispatcher) refreshRecipientStates(entry *cacheEntry, stored *sink.Delivery) {
+// setRecipientStates replaces the recipients' states of a picked entry, if it has any.
+func (d *Dispatcher) setRecipientStates(entry *cacheEntry, states []message.RecipientState) {
+	if len(entry.Record.RecipientStates) == 0 {
+		return
+	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	entry.Delivery = new(*entry.Delivery)
-	entry.Record.RecipientStates = stored.Record.RecipientStates
+	entry.Record.RecipientStates = states
 }
