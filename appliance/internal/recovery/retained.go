@@ -32,6 +32,8 @@ const (
 	// before its WAL follower stores them. The owner goes first, because it remembers which of them
 	// it has sent.
 	ownerRepairTimeout = failover.Target
+	// awaitRepairTimeout ends the wait for a message that the database keeps rejecting.
+	awaitRepairTimeout = 3 * ownerRepairTimeout
 )
 
 // RetainerConfig configures a Retainer. All fields are required.
@@ -67,12 +69,18 @@ type Retainer struct {
 	checkedServerID atomic.Pointer[string] // see hasChecked
 	mustCheckAgain  atomic.Bool
 
+	repairedServerID atomic.Pointer[string] // see AwaitRepair
+	isRepairAwaited  atomic.Bool
+
 	// The remaining fields are used only by the goroutine that calls Run.
 	serverID string // see sink.Health.ServerID
 	// lastEarlierBlock has each node's newest block at the time when serverID was first seen.
 	lastEarlierBlock map[uint16]message.ID
 	unconfirmed      []message.ID      // blocks that the server may lack
 	confirmed        []confirmedBlocks // all other retained blocks, oldest first
+	// hasSkippedBacklog means that some blocks, which were not retained yet, may have been partly
+	// stored on an earlier server, and have not been looked up.
+	hasSkippedBacklog bool
 	// leftToOwners is the number of lost messages that the last check has left to other nodes. It
 	// has not changed since leftToOwnersSince.
 	leftToOwners      int
@@ -113,6 +121,30 @@ func (r *Retainer) hasChecked(serverID string) bool {
 // partly drained blocks, which a message that the database rejects can keep from being retained.
 func (r *Retainer) checkAgain() { r.mustCheckAgain.Store(true) }
 
+var errRepairPending = fmt.Errorf("%w: messages that the database may have lost in a failover are "+
+	"not stored again yet", message.ErrUnavailable)
+
+// AwaitRepair returns nil once the current database server has every message that this node has
+// drained or retains. Its errors wrap message.ErrUnavailable.
+func (r *Retainer) AwaitRepair(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, awaitRepairTimeout)
+	defer cancel()
+	for {
+		health, repaired := r.cfg.Database.Health(), r.repairedServerID.Load()
+		if !health.Up {
+			return &sink.UnavailableError{Err: errors.New(health.Detail)}
+		}
+		if repaired != nil && *repaired == health.ServerID {
+			return nil
+		}
+
+		r.isRepairAwaited.Store(true)
+		if retry.Sleep(ctx, retainerInterval/10) != nil {
+			return errRepairPending
+		}
+	}
+}
+
 // Run deletes retained blocks and stores lost messages again until ctx is canceled.
 func (r *Retainer) Run(ctx context.Context) error {
 	// The verifier waits for the first check, so run between its polls.
@@ -126,6 +158,9 @@ func (r *Retainer) Run(ctx context.Context) error {
 func (r *Retainer) runOnce(ctx context.Context) error {
 	health := r.cfg.Database.Health()
 	isUp := health.Up && !health.Importing
+	if r.isRepairAwaited.Swap(false) && r.hasSkippedBacklog {
+		r.checkAgain()
+	}
 	mustCheckAgain := isUp && r.mustCheckAgain.Swap(false)
 	if mustCheckAgain || (isUp && health.ServerID != r.serverID) {
 		if err := r.suspectAllBlocks(health.ServerID, mustCheckAgain); err != nil {
@@ -138,6 +173,9 @@ func (r *Retainer) runOnce(ctx context.Context) error {
 	if isUp && !time.Now().Before(r.nextCheckAt) {
 		err = r.checkUnconfirmed(ctx)
 		r.checkedServerID.Store(&health.ServerID)
+		if len(r.unconfirmed) == 0 && !r.hasSkippedBacklog {
+			r.repairedServerID.Store(&health.ServerID)
+		}
 	}
 
 	switch {
@@ -164,9 +202,12 @@ func (r *Retainer) suspectAllBlocks(serverID string, includeBacklog bool) error 
 	for _, c := range r.confirmed {
 		r.unconfirmed = append(r.unconfirmed, c.lastIDs...)
 	}
+	backlog := slices.DeleteFunc(blocksByNode[r.node], r.wal.IsRetained)
 	if includeBacklog {
-		r.unconfirmed = append(r.unconfirmed, slices.DeleteFunc(blocksByNode[r.node], r.wal.IsRetained)...)
+		r.unconfirmed = append(r.unconfirmed, backlog...)
 	}
+	r.hasSkippedBacklog = !includeBacklog && len(backlog) > 0
+
 	r.serverID, r.confirmed = serverID, nil
 	r.leftToOwners, r.backoff, r.nextCheckAt = 0, 0, time.Time{}
 	return nil

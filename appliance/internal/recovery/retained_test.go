@@ -306,3 +306,60 @@ func TestLostMessageOfPartlyDrainedBlockIsStoredAgain(t *testing.T) {
 		}
 	})
 }
+
+// awaitRepair calls AwaitRepair while the Retainer runs, and reports whether the database had a
+// message when it returned.
+func (f *retainerFixture) awaitRepair(id message.ID) (wasStored bool, _ error) {
+	result := make(chan error, 1)
+	go func() { result <- f.retainer.AwaitRepair(f.t.Context()) }()
+	for synctest.Wait(); len(result) == 0; synctest.Wait() {
+		time.Sleep(retainerInterval)
+		synctest.Wait()
+		if len(result) == 0 {
+			_ = f.retainer.runOnce(f.t.Context()) // a failure shows in the result
+		}
+	}
+	return f.stored[id], <-result
+}
+
+func TestAwaitRepairReturnsOnceLostMessageIsStoredAgain(t *testing.T) {
+	forOwnBlockAndReplica(t, func(t *testing.T, f *retainerFixture, id message.ID) {
+		start := time.Now()
+		if _, err := f.awaitRepair(id); err != nil || time.Since(start) > 0 {
+			t.Errorf("without a failover: got %v after %v, want nil at once", err, time.Since(start))
+		}
+
+		f.failOver(id)
+		if wasStored, err := f.awaitRepair(id); err != nil || !wasStored {
+			t.Errorf("got %v with stored=%v, want nil with the message stored", err, wasStored)
+		}
+	})
+}
+
+func TestAwaitRepairCoversPartlyDrainedBlock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newRetainerFixture(t)
+		m := message.Message{Account: "a", Channel: message.ChannelArchive, Body: "b"}
+		receipts := make([]message.Receipt, 2)
+		requireNoError(t, f.local.AppendBatch(t.Context(), []*message.Message{new(m), new(m)}, receipts))
+		f.drain(f.local)
+		f.failOver(receipts[0].ID)
+
+		if wasStored, err := f.awaitRepair(receipts[0].ID); err != nil || !wasStored {
+			t.Errorf("got %v with stored=%v, want nil with the message stored", err, wasStored)
+		}
+	})
+}
+
+func TestAwaitRepairFailsIfLostMessageCannotBeStored(t *testing.T) {
+	forOwnBlockAndReplica(t, func(t *testing.T, f *retainerFixture, id message.ID) {
+		f.insertErr = errors.New("disk full")
+		f.failOver(id)
+
+		start := time.Now()
+		_, err := f.awaitRepair(id)
+		if !errors.Is(err, message.ErrUnavailable) || time.Since(start) != awaitRepairTimeout {
+			t.Errorf("got %v after %v, want ErrUnavailable after %v", err, time.Since(start), awaitRepairTimeout)
+		}
+	})
+}
