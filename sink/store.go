@@ -22,6 +22,8 @@ import (
 // Queue.ReadSubqueues and Queue.MarkDueDeliveriesReady return content. The other methods work with
 // envelopes (see message.Record.Envelope), and may pass envelopes to the StoreHooks.
 type Store interface {
+	StopFollower
+
 	// Insert stores a batch of records. Each record is stored atomically and durably. Insert
 	// returns one InsertResult per record, in order. After an error, some records may have been
 	// stored (see ErrPartlyStored and UnavailableError.OutcomeUnknown); retrying the batch is safe.

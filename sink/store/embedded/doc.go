@@ -20,6 +20,7 @@
 //	interruption.go which deliveries may have been sent without a record
 //	reports.go      delivery reports from providers
 //	suppression.go  suppression lists
+//	stops.go        following the journal of stops
 //	verify.go       sequence number queries and the check of the queue, for verification
 //	retention.go    retention and erasure
 //	compaction.go   giving the space of deleted messages back to the file system
@@ -53,12 +54,14 @@
 //	                                  without an address, the number of entries on the list
 //	s account address 0             → the address's entries that have a scope; see scopedEntry
 //	k provider 0 address 0 account  → empty; only for entries that a STOP has added
-//	K key                           → only a checksum; for a recent START (sink.OptIn)
+//	K key                           → for a recent START (sink.OptIn); from format version 5 on,
+//	                                  when it arrived (Unix µs, varint)
 //	h hash(provider, to) account id → empty; only for http messages with a CurrentProvider
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
 //	x "paused"                      → when delivery was paused (Unix ns); absent unless paused
 //	x "released"                    → the last interruption; present only after a clean shutdown
+//	x "stoplists", x "stopmessages" → sink.StopPositions (8 bytes); from format version 5 on
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of

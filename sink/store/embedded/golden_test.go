@@ -33,12 +33,29 @@ func TestGoldenFormat(t *testing.T) {
 		golden.Check(t, compat.V3, func(g *golden.File) {
 			router := sinktest.Router{DestinationOf: func(*message.Message) string { return "endpoint" }}
 			for _, write := range []func(*fixture){writeDeferredAndOptIn, writeMessages, writeSMSAndStop} {
-				f := newFixture(t, func(c *Config) { c.Hooks.Router = router })
+				f := newFixture(t, func(c *Config) {
+					c.Hooks.Router = router
+					c.Format = compat.NewTracker(compat.Range{Oldest: compat.V4, Newest: compat.V4})
+				})
 				write(f)
 				f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
 			}
 		})
+		golden.Check(t, compat.V5, func(g *golden.File) {
+			f := newFixture(t, func(*Config) {})
+			writeStopPositions(f)
+			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
+		})
 	})
+}
+
+func writeStopPositions(f *fixture) {
+	optIn := &sink.OptIn{Key: "key", KeyTTL: time.Hour, ReceivedAt: time.Unix(1, 0)}
+	err := errors.Join(f.AdvanceLists(f.t.Context(), 0, 7, []sink.ListStep{{OptIn: optIn}}),
+		f.AdvanceMessages(f.t.Context(), sink.StopPositions{}, 5))
+	if err != nil {
+		f.t.Fatal(err)
+	}
 }
 
 func writeDeferredAndOptIn(f *fixture) {

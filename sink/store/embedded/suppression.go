@@ -15,6 +15,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -223,30 +224,33 @@ func (w *writer) applySuppressions(
 		if err := w.updateSuppression(entry, maxEntries); err != nil {
 			return err
 		}
-		var ids []message.ID
 		if entry.Reason != "" { // a removal suppresses nothing
-			ids = idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(entry.Account, entry.Address))
-		}
-		err := w.store.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
-			if r.Status == message.Scheduled {
-				return nil
-			}
-			updatedRecord := r.Record
-			err := w.markIfSuppressed(&updatedRecord)
-			if err != nil || updatedRecord.Equivalent(&r.State) {
+			if err := w.suppressPending(ctx, entry.Account, entry.Address); err != nil {
 				return err
 			}
-			return w.setState(ctx, r, updatedRecord.State, r.dueAt)
-		})
-		if err == nil {
-			// Make sure that the next entry fits into the transaction.
-			err = w.ensureTxnCapacity(ctx, 0)
 		}
-		if err != nil {
+		// Make sure that the next entry fits into the transaction.
+		if err := w.ensureTxnCapacity(ctx, 0); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// suppressPending applies the account's list to its pending messages to the address.
+func (w *writer) suppressPending(ctx context.Context, account, address string) error {
+	ids := idsWithPrefix(ctx, w.snapshot.txn, recipientPrefix(account, address))
+	return w.store.forEachIndexedMessage(ctx, ids, w.readEnvelope, func(r *record) error {
+		if r.Status == message.Scheduled {
+			return nil
+		}
+		updatedRecord := r.Record
+		err := w.markIfSuppressed(&updatedRecord)
+		if err != nil || updatedRecord.Equivalent(&r.State) {
+			return err
+		}
+		return w.setState(ctx, r, updatedRecord.State, r.dueAt)
+	})
 }
 
 // UpdateSuppressions implements sink.Store.
@@ -301,32 +305,56 @@ func (s *Store) ListSuppressionAccounts(ctx context.Context) (accounts []string,
 
 // LiftStop implements sink.Store.
 func (s *Store) LiftStop(ctx context.Context, optIn sink.OptIn) error {
+	return s.update(ctx, "lift_stop", func(w *writer) error {
+		if _, isRepeat, err := w.findOptIn(optIn.Key); err != nil || isRepeat {
+			return err
+		}
+		return w.liftStop(ctx, &optIn)
+	})
+}
+
+func optInKey(key string) []byte { return append([]byte{keyPrefixOptIn}, key...) }
+
+// findOptIn looks up the opt-in that was applied with a key. receivedAt is in Unix microseconds, or
+// 0 if the key was written before format version 5.
+func (w *writer) findOptIn(key string) (receivedAt int64, isKnown bool, _ error) {
+	data, err := getVerifiedValue(w.txn, optInKey(key))
+	if errors.Is(w.store.treatCorruptAsNotFound(err), sink.ErrNotFound) {
+		return 0, false, nil
+	}
+	receivedAt, _ = binary.Varint(data)
+	return receivedAt, true, err
+}
+
+// liftStop removes the entries that optIn takes back, including those that this writer has added.
+func (w *writer) liftStop(ctx context.Context, optIn *sink.OptIn) error {
+	var owners []string
 	prefix := stopKey(optIn.Provider, optIn.PhoneNumber, "")
-	optInKey := append([]byte{keyPrefixOptIn}, optIn.Key...)
+	for item := range scanPrefix(ctx, w.txn, prefix, nil) {
+		if owner := string(item.Key()[len(prefix):]); optIn.Account == "" || owner == optIn.Account {
+			owners = append(owners, owner)
+		}
+	}
+
 	isLifted := func(entry message.Suppression) bool {
 		return entry.Provider == optIn.Provider && !entry.CreatedAt.After(optIn.ReceivedAt)
 	}
-	return s.update(ctx, "lift_stop", func(w *writer) error {
-		_, err := getVerifiedValue(w.txn, optInKey)
-		if !errors.Is(s.treatCorruptAsNotFound(err), sink.ErrNotFound) {
-			return err // nil for a repeat
+	for _, owner := range owners {
+		key := scopedSuppressionsKey(owner, optIn.PhoneNumber)
+		if err := w.removeSuppressions(key, isLifted); err != nil {
+			return err
 		}
-		for item := range scanPrefix(ctx, w.snapshot.txn, prefix, nil) {
-			owner := string(item.Key()[len(prefix):])
-			if optIn.Account != "" && owner != optIn.Account {
-				continue
-			}
-			key := scopedSuppressionsKey(owner, optIn.PhoneNumber)
-			if err := w.removeSuppressions(key, isLifted); err != nil {
-				return err
-			}
-			if err := w.ensureTxnCapacity(ctx, 0); err != nil {
-				return err
-			}
+		if err := w.ensureTxnCapacity(ctx, 0); err != nil {
+			return err
 		}
-		w.setWithTTL(optIn.KeyTTL, optInKey, []byte{})
-		return nil
-	})
+	}
+
+	data := []byte{}
+	if w.store.cfg.Format.Current() >= compat.V5 {
+		data = binary.AppendVarint(data, optIn.ReceivedAt.UnixMicro())
+	}
+	w.setWithTTL(optIn.KeyTTL, optInKey(optIn.Key), data)
+	return w.ensureTxnCapacity(ctx, 0)
 }
 
 // rebuildStopIndex writes the stopKey of every readable entry that has a provider.

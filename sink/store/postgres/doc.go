@@ -31,6 +31,7 @@
 //	record.go        recording the outcomes of delivery attempts
 //	reports.go       delivery reports from providers
 //	suppression.go   suppression lists
+//	stops.go         following the journal of stops
 //	list.go          lookups and searches for clients and operators
 //	fallback.go      canceling and advancing fallback messages
 //	count.go         counting the messages with a client_ref
