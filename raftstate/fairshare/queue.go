@@ -37,6 +37,15 @@ func (q *Queue[T]) Peek() (tenant T, ok bool) {
 // Len returns the number of tenants in the queue.
 func (q *Queue[T]) Len() int { return len(q.entries) }
 
+// Tenants returns the tenants in the queue, in no particular order.
+func (q *Queue[T]) Tenants() []T {
+	tenants := make([]T, len(q.entries))
+	for i, e := range q.entries {
+		tenants[i] = e.tenant
+	}
+	return tenants
+}
+
 // IsQueued reports whether the entry is in a queue.
 func (e *Entry[T]) IsQueued() bool { return e.queue != nil }
 
