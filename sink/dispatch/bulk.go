@@ -263,15 +263,9 @@ func (d *Dispatcher) recordReservedChanges(ctx context.Context, batch []sink.Del
 		return nil
 	}
 	if err := d.recordAndCheckLease(ctx, batch); err != nil {
-		d.mu.Lock()
-		defer d.mu.Unlock()
 		for _, c := range batch {
-			d.removeCacheEntryLocked(c.Record.ID)
+			d.abandonReservation(c.Record.ID, true)
 		}
-		// The write failed, so the messages may still be pending in the store, although they are no
-		// longer cached. A scan of the store reports pending messages that are missing from the
-		// cache as anomalies. Turn that off for the next scan.
-		d.suppressAnomalyReportsLocked()
 		return err
 	}
 	d.onChangesRecorded(batch)

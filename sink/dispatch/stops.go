@@ -35,9 +35,7 @@ func (d *Dispatcher) checkStops(
 ) (c sink.DeliveryChange, isForbidden bool) {
 	state, err := d.cfg.Stops.BeforeAttempt(ctx, &delivery.Record)
 	if err != nil {
-		c = newStateChange(delivery)
-		scheduleRetry(&c, sink.HoldReasonRetry, maxPause+d.jitter.Below(maxPause), 0)
-		return c, true
+		return newDeferral(delivery, sink.HoldReasonRetry, maxPause+d.jitter.Below(maxPause)), true
 	}
 	return sink.DeliveryChange{Delivery: delivery, State: state}, !state.Status.IsPending()
 }
