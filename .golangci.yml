@@ -109,6 +109,7 @@ linters:
             - forebay/raftstate/rejection
             - forebay/raftstate/roster
             - forebay/raftstate/secret
+            - forebay/raftstate/stop
         sink:
           list-mode: lax
           files: ["!$test", "!${config-path}/sink/**", "!${config-path}/appliance/**"]
@@ -147,7 +148,7 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,heapsize,limiter,roster,secret,table}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,heapsize,limiter,roster,secret,stop,table}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:

@@ -15,6 +15,7 @@ import (
 	"forebay/raftstate/fence"
 	"forebay/raftstate/limiter"
 	"forebay/raftstate/secret"
+	"forebay/raftstate/stop"
 	"forebay/wal/message"
 )
 
@@ -181,6 +182,10 @@ var commandExamples = map[string]commandExample{
 			ConnectedDatabase: fence.ConnectedDatabase{ID: "db", Epoch: d.DatabaseFencing.Epoch},
 		}
 	}},
+	// The journal has its own bounds, which the tests of package stop check.
+	"add_stop": {uncharged: true, build: func(_ *commandDriver, n int) any {
+		return stop.Add{Stops: []stop.Stop{exampleStop(n)}, Now: exampleTime}
+	}},
 	"finalize_upgrade": {operatorOnly: true, build: func(*commandDriver, int) any {
 		return finalizeUpgrade{Version: 1}
 	}},
@@ -247,6 +252,10 @@ func newAccountCommand(id string) account.UpdateAccount {
 func exampleKey(n int) account.Key {
 	return account.Key{ID: fmt.Sprintf("key%09d", n), Account: tenant, Secrets: []account.HashedSecret{{}},
 		CreatedAt: exampleTime}
+}
+
+func exampleStop(n int) stop.Stop {
+	return stop.Stop{Nonce: uint64(n), At: exampleTime, Account: tenant, Cutoff: &stop.Cutoff{ClientRef: fmt.Sprint(n)}}
 }
 
 func exampleEndpoint(n int) *endpoint.Endpoint {

@@ -18,6 +18,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/fence"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/stop"
 	"forebay/wal/compat"
 	"forebay/wal/message"
 )
@@ -43,12 +44,16 @@ func TestGoldenFormat(t *testing.T) {
 		g.Shape("command set_provider_health", account.SetProviderHealth{})
 	})
 	golden.Check(t, compat.V5, func(g *golden.File) {
+		g.Shape("snapshot.stops", stop.Snapshot{})
+		g.Shape("command add_stop", stop.Add{})
+		g.Value("hash of an idempotency key",
+			stop.HashKey(&message.Message{Account: tenant, IdempotencyKey: "key", Fingerprint: message.Fingerprint{1}}))
 		g.Shape("snapshot.accounts.accounts{string}.provider_settings{string}", account.ProviderSettings{})
 	})
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 1}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 7}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -58,7 +63,8 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 	// The outer key is the version of the kinds. Their original fields count as V1.
 	want := map[compat.Version]golden.FieldCounts{
 		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5, compat.V5: 1},
-		compat.V2: {compat.V1: 12, compat.V3: 5, compat.V5: 1}, compat.V3: {compat.V1: 8}}
+		compat.V2: {compat.V1: 12, compat.V3: 5, compat.V5: 1}, compat.V3: {compat.V1: 8},
+		compat.V5: {compat.V1: 42}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

@@ -1,17 +1,20 @@
 package stop
 
 import (
-	"cmp"
+	"slices"
 	"time"
 
 	"forebay/wal/message"
 )
 
-// Stop is one entry of the journal. Exactly one of IDs, Cutoff, Entries, Open, Start and Forget is
-// set. A Stop in the journal is immutable.
+// Stop is one entry of the journal. At most one of IDs, Cutoff, Entries, Open, Start and Forget is
+// set. A stop with none has no effect: its content was erased, already lifted, or a repeated START.
+// A Stop in the journal is immutable.
 type Stop struct {
 	// Position orders the stops. The journal sets it, and it keeps increasing across restores.
 	Position uint64 `json:"position,omitzero"`
+	// AddedAtMillis is the cluster time at which the journal added the stop.
+	AddedAtMillis uint64 `json:"added_at,omitzero"`
 	// Nonce is random. The journal ignores a stop whose Nonce it already has.
 	Nonce uint64    `json:"nonce"`
 	At    time.Time `json:"at"` // when the request arrived, by its node's clock
@@ -105,18 +108,39 @@ type Campaign struct {
 // IsCancellation reports whether s cancels or erases messages.
 func (s *Stop) IsCancellation() bool { return len(s.IDs) > 0 || s.Cutoff != nil }
 
+func (s *Stop) isErasure() bool { return s.Erases || s.Forget != nil }
+
+func (s *Stop) changesLists() bool {
+	return len(s.Entries) > 0 || s.Open != nil || s.Start != nil || s.Forget != nil
+}
+
+// sender returns the person who has sent an open STOP or a START, and nil for other stops.
+func (s *Stop) sender() *Sender {
+	if s.Start != nil {
+		return &s.Start.Sender
+	}
+	return s.Open
+}
+
+// withoutEffect returns what the journal keeps of s to recognize a repeated command.
+func (s *Stop) withoutEffect() *Stop {
+	return &Stop{Position: s.Position, AddedAtMillis: s.AddedAtMillis, Nonce: s.Nonce, At: s.At, Account: s.Account}
+}
+
+// withoutEntries returns a copy of s without the entries for which isOmitted is true.
+func (s *Stop) withoutEntries(isOmitted func(ListChange) bool) *Stop {
+	rest := *s
+	rest.Entries = slices.Clone(slices.DeleteFunc(slices.Clone(s.Entries), isOmitted))
+	if len(rest.Entries) == 0 {
+		return s.withoutEffect()
+	}
+	return &rest
+}
+
 // IsLift reports whether s is a START or a removal, which lets messages be sent again.
 func (s *Stop) IsLift() bool {
 	return s.Start != nil || (len(s.Entries) > 0 && s.Entries[0].Reason == "")
 }
 
 // IsAfter reports whether a message was accepted before s, which must have a Cutoff.
-func (s *Stop) IsAfter(id message.ID) bool {
-	for _, last := range s.Cutoff.LastIDs {
-		if last.Node() == id.Node() {
-			// The rest of the ID differs for an event's deliveries and for a fallback.
-			return cmp.Or(id.Time().Compare(last.Time()), cmp.Compare(id.Counter(), last.Counter())) <= 0
-		}
-	}
-	return id.Time().Before(s.At.Truncate(time.Millisecond))
-}
+func (s *Stop) IsAfter(id message.ID) bool { return compareAcceptance(id, s.lastCovered(id)) <= 0 }
