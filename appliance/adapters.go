@@ -25,6 +25,13 @@ import (
 
 // This file adapts components to the interfaces that other components declare.
 
+// laterDispatcher stands for the dispatcher in package stops, which is built first.
+type laterDispatcher struct{ node *Appliance }
+
+func (d laterDispatcher) CachedMessagesTo(recipient string) []message.Record {
+	return d.node.delivery.Dispatcher.CachedMessagesTo(recipient)
+}
+
 // earlyWAL is the WAL for the components that can append before the public API serves. In a new WAL,
 // their message would otherwise get the sequence number 1, which the node's previous WAL has used.
 // Verification would then also look for every number up to the one that is chosen afterward.

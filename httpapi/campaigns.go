@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -99,11 +100,11 @@ func (a *API) cancelByRef(req *apiRequest) error {
 	if err != nil {
 		return err
 	}
-	return req.writeJSON(resp)
+	return req.writeJSONWithStatus(resp.Status(), resp)
 }
 
-// Cancel cancels up to about 10,000 pending messages of a campaign. It succeeds if at least one
-// message is canceled, now or earlier.
+// Cancel stops a campaign, and cancels up to about 10,000 of its pending messages. It succeeds if at
+// least one message is canceled, now or earlier, or if the campaign is stopped and the outcome open.
 func (c Campaigns) Cancel(
 	ctx context.Context, rawQuery string, view func(*message.Record) MessageView,
 ) (CancelResponse, error) {
@@ -114,17 +115,20 @@ func (c Campaigns) Cancel(
 	// Without its client, the request must still reach every node, and cancel a small campaign.
 	ctx, cancel := outlive(ctx, maxAbandonedCancelDuration)
 	defer cancel()
+
 	startedAt, resultErr := time.Now(), message.ErrNotFound
 	for _, ref := range refs {
 		cancellation := cancellation{Campaigns: c, view: view, startedAt: startedAt,
 			isHandled: map[message.ID]bool{}, isMaybeSent: map[message.ID]bool{}}
 		cancellation.run(ctx, ref)
 		resp, err := cancellation.result()
-		if cancellation.hasFoundAny() {
+		if cancellation.hasFoundAny() || len(refs) == 1 {
 			return resp, err
 		}
-		if errors.Is(resultErr, message.ErrNotFound) {
-			resultErr = err
+
+		// Without a message, a stop of this meaning does not show that the campaign is stopped.
+		if cancellation.err != nil && errors.Is(resultErr, message.ErrNotFound) {
+			resultErr = fmt.Errorf("cancel messages: %w", cancellation.err)
 		}
 	}
 	return CancelResponse{}, resultErr

@@ -27,24 +27,44 @@ import (
 type fakeMessageOperations struct {
 	fixture     *fixture
 	inFlightIDs map[message.ID]bool // messages that can be neither canceled nor resent
+	finishedIDs map[message.ID]bool
 	err         error
 
-	pendingRecords   []message.Record // searched by StopAndFindPending
-	findErr          error            // returned by StopAndFindPending
+	pendingRecords   []message.Record // searched by FindPending
+	findErr          error            // returned by FindPending
+	recordErr        error            // returned by StopCampaign
 	resendableRecord *message.Record  // if set, returned by GetRecordForResend for every ID
 	suppressions     []message.Suppression
+	importedCount    int // of the entries that were passed to ImportSuppressions
 
 	mu          sync.Mutex
 	canceledIDs map[message.ID]bool
 }
 
 func (l *fakeMessageOperations) Cancel(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	r, err := l.CancelStored(ctx, account, id)
+	if errors.Is(err, ErrStillPending) && l.recordErr == nil {
+		err = ErrCancelPending
+	}
+	return r, err
+}
+
+func (l *fakeMessageOperations) StopCampaign(context.Context, string, string, message.Mode) error {
+	return l.recordErr
+}
+
+func (l *fakeMessageOperations) CancelStored(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
 	r, err := l.fixture.messages.Get(ctx, account, id)
 	if err = errors.Join(err, l.err); err != nil {
 		return r, err
 	}
-	if l.inFlightIDs[id] {
+	if l.finishedIDs[id] {
 		return r, ErrNotCancelable
+	}
+	if l.inFlightIDs[id] {
+		return r, ErrStillPending
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -53,7 +73,7 @@ func (l *fakeMessageOperations) Cancel(ctx context.Context, account string, id m
 	return r, nil
 }
 
-// CancelBatch leaves all messages to Cancel.
+// CancelBatch leaves all messages to CancelStored.
 func (*fakeMessageOperations) CancelBatch(context.Context, string, []message.ID) []message.Record {
 	return nil
 }
@@ -96,7 +116,7 @@ func (l *fakeMessageOperations) ResendHistories(
 	return histories, nil
 }
 
-func (l *fakeMessageOperations) StopAndFindPending(
+func (l *fakeMessageOperations) FindPending(
 	_ context.Context, account, ref string, _ message.Mode, limit int,
 ) (ids []message.ID, err error) {
 	for _, r := range l.pendingRecords {
@@ -122,6 +142,11 @@ func (l *fakeMessageOperations) UpdateSuppressions(_ context.Context, list []mes
 	}
 	slices.SortFunc(l.suppressions, func(a, b message.Suppression) int { return strings.Compare(a.Address, b.Address) })
 	return nil
+}
+
+func (l *fakeMessageOperations) ImportSuppressions(ctx context.Context, list []message.Suppression, limit int) error {
+	l.importedCount += len(list)
+	return l.UpdateSuppressions(ctx, list, limit)
 }
 
 func (l *fakeMessageOperations) ListSuppressions(
@@ -164,7 +189,7 @@ func TestCancelByIDAndByClientRef(t *testing.T) {
 		cancelableID := f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
 		inFlightID := f.mustSubmit(t, `{"channel":"archive","body":"y","client_ref":"r"}`)
 		onlyMatchID := f.mustSubmit(t, `{"channel":"archive","body":"z","client_ref":"late"}`)
-		lifecycle.inFlightIDs[inFlightID], lifecycle.inFlightIDs[onlyMatchID] = true, true
+		lifecycle.inFlightIDs[inFlightID], lifecycle.finishedIDs = true, map[message.ID]bool{onlyMatchID: true}
 		for _, c := range []struct {
 			target string
 			header []string
@@ -173,7 +198,8 @@ func TestCancelByIDAndByClientRef(t *testing.T) {
 		}{
 			{"/v1/messages/" + cancelableID.String() + "/cancel", nil, 200, `"status":"canceled"`},
 			{"/v1/messages/" + cancelableID.String() + "/cancel", nil, 200, `"status":"canceled"`},
-			{"/v1/messages/" + inFlightID.String() + "/cancel", nil, 409, "not_cancelable"},
+			{"/v1/messages/" + inFlightID.String() + "/cancel", nil, 202, `"id":"` + inFlightID.String()},
+			{"/v1/messages/" + onlyMatchID.String() + "/cancel", nil, 409, "not_cancelable"},
 			{"/v1/messages/" + cancelableID.String()[:24] + "000000000000/cancel", nil, 404, "not_found"},
 			{"/v1/messages/nonsense/cancel", nil, 404, "not_found"},
 			{"/v1/messages/" + cancelableID.String() + "/cancel", []string{"Authorization", ""}, 401,
@@ -182,7 +208,7 @@ func TestCancelByIDAndByClientRef(t *testing.T) {
 				[]string{"Authorization", "Bearer " + suspendedAPIKey}, 403, "suspended"},
 			{"/v1/messages/" + cancelableID.String() + "/destroy", nil, 404, "not_found"},
 			{"/v1/messages/" + cancelableID.String(), nil, 405, "method_not_allowed"},
-			{"/v1/messages/cancel?client_ref=r", nil, 200, `"canceled":1`},
+			{"/v1/messages/cancel?client_ref=r", nil, 202, `"canceled":1`},
 			{"/v1/messages/cancel?client_ref=late", nil, 409, "not_cancelable"},
 			{"/v1/messages/cancel?client_ref=unheard", nil, 404, "not_found"},
 			{"/v1/messages/cancel", nil, 422, "invalid"},
@@ -365,60 +391,69 @@ func TestAcceptedBeforeFilterIsClampedToUnixEpoch(t *testing.T) {
 	}
 }
 
-// If a node is unreachable during a cancellation by client_ref, the response is marked incomplete.
-// If the reachable nodes canceled no message, the request must instead fail with 503, not with 404
-// or 409.
-func TestCancelByClientRefReportsUnreachableNode(t *testing.T) {
+// A response that is incomplete has the status 202 only if no further attempt can start. Otherwise
+// the request fails with 503 unless it has canceled something, and never with 404 or 409.
+func TestCancelByClientRefAcknowledgesOnlyWhatIsStopped(t *testing.T) {
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
-		f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
-		beingSent := f.mustSubmit(t, `{"channel":"archive","body":"y","client_ref":"late"}`)
-		lifecycle.inFlightIDs[beingSent] = true
-		f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"a b"}`)
+		submit := func(ref string) message.ID {
+			return f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"`+ref+`"}`)
+		}
+		for _, ref := range []string{"waiting", "mixed", "a b"} {
+			submit(ref)
+		}
+		lifecycle.inFlightIDs = map[message.ID]bool{submit("sending"): true, submit("mixed"): true}
+		lifecycle.finishedIDs = map[message.ID]bool{submit("finished"): true}
+
+		const incomplete, complete = `"incomplete":true`, `"canceled":1,"has_more":false,"data"`
+		unrecorded, silent := message.ErrUnavailable, ErrNodeUnreachable
 		for _, test := range []struct {
-			findErr  error
-			ref      string
-			status   int
-			wantText string
+			ref                           string
+			recordErr, findErr, cancelErr error
+			status                        int
+			wantText                      string
 		}{
-			{nil, "r", 200, `"canceled":1`},
-			{ErrNodeUnreachable, "r", 200, `"incomplete":true`},
-			{ErrNodeUnreachable, "a+b", 200, `"incomplete":true`},
-			{nil, "late", 409, "not_cancelable"},
-			{ErrNodeUnreachable, "late", 503, "unavailable"},
-			{nil, "unheard", 404, "not_found"},
-			{ErrNodeUnreachable, "unheard", 503, "unavailable"},
+			{"waiting", nil, nil, nil, 200, complete},
+			{"waiting", unrecorded, nil, nil, 200, complete},
+			{"waiting", nil, silent, nil, 202, incomplete},
+			{"waiting", unrecorded, silent, nil, 200, incomplete},
+			{"waiting", nil, silent, silent, 503, "unavailable"},
+			{"waiting", ErrTooManyStops, nil, nil, 429, "rate_limited"},
+			{"sending", nil, nil, nil, 202, incomplete},
+			{"sending", unrecorded, nil, nil, 503, "unavailable"},
+			{"mixed", nil, nil, nil, 202, incomplete},
+			{"mixed", unrecorded, nil, nil, 200, incomplete},
+			{"finished", nil, nil, nil, 409, "not_cancelable"},
+			{"finished", nil, silent, nil, 202, incomplete},
+			{"finished", unrecorded, silent, nil, 503, "unavailable"},
+			{"unheard", nil, nil, nil, 404, "not_found"},
+			{"unheard", nil, silent, nil, 202, incomplete},
+			{"unheard", unrecorded, silent, nil, 503, "unavailable"},
+			{"a+b", nil, silent, nil, 202, incomplete},
 		} {
-			lifecycle.findErr = test.findErr
+			lifecycle.recordErr, lifecycle.findErr, lifecycle.err = test.recordErr, test.findErr, test.cancelErr
 			rec := f.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")
 			if rec.Code != test.status || !strings.Contains(rec.Body.String(), test.wantText) {
-				t.Errorf("%s, lookup error %v: got %d %s, want %d with %s",
-					test.ref, test.findErr, rec.Code, rec.Body, test.status, test.wantText)
-			}
-			if test.findErr == nil && strings.Contains(rec.Body.String(), "incomplete") {
-				t.Errorf("%s: got %s, want no incomplete flag because all nodes responded", test.ref, rec.Body)
+				t.Errorf("%+v: got %d %s", test, rec.Code, rec.Body)
 			}
 		}
 	})
 }
 
-// A message that is being sent is retried if the attempt fails, so the response must tell the
-// client to cancel again.
-func TestCancelByClientRefReportsMessageInFlight(t *testing.T) {
-	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
+func TestOnlyImportsOfOverOneThousandEntriesBypassTheJournal(t *testing.T) {
+	for count, want := range map[int]int{1000: 0, 1001: 1001} {
 		f, lifecycle := newLifecycleFixture(t)
-		const body = `{"channel":"archive","body":"x","client_ref":"r"}`
-		lifecycle.inFlightIDs[f.mustSubmit(t, body)] = true
-		rec := f.do("POST", "/v1/messages/cancel?client_ref=r", "")
-		if rec.Code != 409 || rec.Header().Get("Retry-After") == "" {
-			t.Errorf("got %d %s, want 409 with Retry-After", rec.Code, rec.Body)
+		var file strings.Builder
+		for i := range count {
+			fmt.Fprintf(&file, "person%d@example.org\n", i)
 		}
-		f.mustSubmit(t, body)
-		rec = f.do("POST", "/v1/messages/cancel?client_ref=r", "")
-		if rec.Code != 200 || !strings.Contains(rec.Body.String(), `"incomplete":true`) {
-			t.Errorf("got %d %s, want 200 and incomplete", rec.Code, rec.Body)
+
+		rec := f.callHandler(http.MethodPut, "/v1/suppressions", file.String(), headerContentType, "text/csv")
+		if rec.Code != http.StatusNoContent || lifecycle.importedCount != want {
+			t.Errorf("%d entries: got %d %s and %d imported, want %d", count, rec.Code, rec.Body,
+				lifecycle.importedCount, want)
 		}
-	})
+	}
 }
 
 // slowCancelService takes 10 seconds to cancel each of its 50 messages.
@@ -428,7 +463,7 @@ func (slowCancelService) List(context.Context, message.Query) (message.Page, err
 	return message.Page{}, nil
 }
 
-func (slowCancelService) Cancel(ctx context.Context, _ string, id message.ID) (message.Record, error) {
+func (slowCancelService) CancelStored(ctx context.Context, _ string, id message.ID) (message.Record, error) {
 	select {
 	case <-ctx.Done():
 		return message.Record{}, ctx.Err()
@@ -455,7 +490,7 @@ type slowSearchService struct {
 	records []message.Record
 }
 
-func (s slowSearchService) StopAndFindPending(
+func (s slowSearchService) FindPending(
 	context.Context, string, string, message.Mode, int,
 ) (ids []message.ID, _ error) {
 	time.Sleep(2 * time.Second)
@@ -543,7 +578,7 @@ func TestPlusInQueryMatchesPlusOrSpace(t *testing.T) {
 			want     int
 			wantText string
 		}{
-			{"cancel?client_ref=both%2B3", 409, ""}, {"cancel?client_ref=both+3", 409, ""},
+			{"cancel?client_ref=both%2B3", 202, `"canceled":0`}, {"cancel?client_ref=both+3", 202, `"canceled":0`},
 			{"cancel?client_ref=order+9", 404, ""},
 			{"cancel?client_ref=order+1", 200, `"canceled":1`}, {"cancel?client_ref=order+2", 200, `"canceled":1`},
 		} {

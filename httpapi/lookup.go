@@ -2,7 +2,9 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"net/http"
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
@@ -26,8 +28,14 @@ func (a *API) respondWithMessage(
 	if err = req.checkMessageIsVisible(a.cfg.Messages, id); err != nil {
 		return err
 	}
+
 	record, err := get(req.r.Context(), req.principal.Account, id)
-	if err != nil {
+	switch {
+	case errors.Is(err, ErrCancelPending) && record.ID.IsZero():
+		return req.writeJSONWithStatus(http.StatusAccepted, MessageIDView{id})
+	case errors.Is(err, ErrCancelPending):
+		return req.writeJSONWithStatus(http.StatusAccepted, req.messageView(&record, id))
+	case err != nil:
 		return fmt.Errorf("%s %s: %w", req.route.metricLabel, id, err)
 	}
 	return req.writeJSON(req.messageView(&record, id))

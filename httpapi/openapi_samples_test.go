@@ -158,7 +158,15 @@ func (m sampleMessages) Cancel(
 	return m.Get(ctx, account, id)
 }
 
-func (m sampleMessages) StopAndFindPending(
+func (m sampleMessages) CancelStored(
+	ctx context.Context, account string, id message.ID,
+) (message.Record, error) {
+	return m.Get(ctx, account, id)
+}
+
+func (sampleMessages) StopCampaign(context.Context, string, string, message.Mode) error { return nil }
+
+func (m sampleMessages) FindPending(
 	context.Context, string, string, message.Mode, int,
 ) ([]message.ID, error) {
 	return []message.ID{m.wal.allRecords()[0].ID}, nil

@@ -61,7 +61,7 @@ func TestUnreadResponsesAreLimitedToTheAccountsShare(t *testing.T) {
 // largeCancelService has 50 pending messages of 100 KiB.
 type largeCancelService struct{ MessageService }
 
-func (largeCancelService) StopAndFindPending(
+func (largeCancelService) FindPending(
 	context.Context, string, string, message.Mode, int,
 ) ([]message.ID, error) {
 	ids := make([]message.ID, 50)
@@ -71,7 +71,11 @@ func (largeCancelService) StopAndFindPending(
 	return ids, nil
 }
 
-func (largeCancelService) Cancel(_ context.Context, _ string, id message.ID) (message.Record, error) {
+func (largeCancelService) StopCampaign(context.Context, string, string, message.Mode) error {
+	return nil
+}
+
+func (largeCancelService) CancelStored(_ context.Context, _ string, id message.ID) (message.Record, error) {
 	m := message.Message{Channel: message.ChannelArchive, To: strings.Repeat("x", 100<<10)}
 	return message.Record{ID: id, Message: m}, nil
 }
@@ -83,7 +87,7 @@ func (largeCancelService) CancelBatch(context.Context, string, []message.ID) []m
 // canceledEarlierService has the messages of largeCancelService, but none is pending.
 type canceledEarlierService struct{ largeCancelService }
 
-func (canceledEarlierService) StopAndFindPending(
+func (canceledEarlierService) FindPending(
 	context.Context, string, string, message.Mode, int,
 ) ([]message.ID, error) {
 	return nil, nil

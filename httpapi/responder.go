@@ -145,7 +145,12 @@ var problemsBySentinelError = []struct {
 	{message.ErrIdempotencyInProgress, problem.InProgress, time.Second,
 		"The original request with this Idempotency-Key is still in progress."},
 	{ErrNotCancelable, problem.NotCancelable, 0,
-		"The message is being sent or already has a final status."},
+		"The message has already finished."},
+	{ErrStillPending, problem.Unavailable, 2 * time.Second,
+		"The message may still be sent, and the cancellation cannot be recorded now. Repeat " +
+			"the request."},
+	{ErrTooManyStops, problem.RateLimited, 10 * time.Second,
+		"Too many of the account's recent cancellations are still being applied."},
 	{ErrNotResendable, problem.NotResendable, 0,
 		"The message is still pending, or its content has been deleted or is hidden from " +
 			"the portal."},

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -109,7 +110,7 @@ func (a *API) awaitTestEvent(req *apiRequest) message.Record {
 	defer cancel()
 	defer context.AfterFunc(a.admission.shutdownStartedCtx, cancel)()
 	account, id := req.principal.Account, req.walReceipt.ID
-	for interval := minTestEventPollInterval; ; {
+	for interval, isStopped := minTestEventPollInterval, false; ; {
 		select {
 		case <-time.After(interval):
 			interval = min(2*interval, maxTestEventPollInterval)
@@ -118,8 +119,9 @@ func (a *API) awaitTestEvent(req *apiRequest) message.Record {
 		}
 		r, err := a.cfg.Messages.Get(ctx, account, id)
 		isWaiting := err == nil && r.Status.IsPending() && r.Status != message.Sending
-		if isWaiting && time.Since(req.startedAt) >= testEventStartTimeout {
+		if isWaiting && !isStopped && time.Since(req.startedAt) >= testEventStartTimeout {
 			r, err = a.cfg.Messages.Cancel(ctx, account, id)
+			isStopped = errors.Is(err, ErrCancelPending)
 		}
 		// After an error, such as an attempt that has just started, the next iteration tries again.
 		if err == nil && !r.Status.IsPending() {

@@ -372,8 +372,13 @@ func toProblem(err error) *problem.Problem {
 	case errors.Is(err, message.ErrNotFound):
 		p = problem.New(problem.NotFound, "there is no such message")
 	case errors.Is(err, httpapi.ErrNotCancelable):
-		p = problem.New(problem.NotCancelable, "the message is being sent or already has a final "+
-			"status")
+		p = problem.New(problem.NotCancelable, "the message has already finished")
+	case errors.Is(err, httpapi.ErrStillPending):
+		p.Detail = "the message may still be sent, and the cancellation cannot be recorded without " +
+			"a quorum or before `forebay upgrade finalize`, so repeat the request"
+	case errors.Is(err, httpapi.ErrTooManyStops):
+		p = problem.New(problem.RateLimited, "too many recent cancellations are still being "+
+			"applied").WithRetryAfter(unavailableRetryAfter)
 	case namesNode:
 		p.Detail = fmt.Sprintf("the request needs another node, but node %d is unreachable; see "+
 			"`forebay cluster status`", unreachable.Node)

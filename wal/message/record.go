@@ -112,6 +112,12 @@ func (r *Record) isSentAndFinal() bool {
 		((r.Channel.SentIsFinal() && !r.Test) || r.ReportExpectation == ReportNotExpected)
 }
 
+// MayBeQueuedAgain reports whether the message is sent, but would be retried after the report of a
+// temporary failure. Only WhatsApp has such reports.
+func (r *Record) MayBeQueuedAgain() bool {
+	return r.Channel == ChannelWhatsApp && !r.Test && r.Status == Sent && !r.IsFinal()
+}
+
 // ExpectsReport reports whether the provider that has accepted the message reports on its delivery.
 func (r *Record) ExpectsReport() bool {
 	return r.ReportExpectation == ReportExpected ||

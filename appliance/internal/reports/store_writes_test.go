@@ -54,14 +54,6 @@ func (*distantStore) GetEnvelope(_ context.Context, _ string, id message.ID) (me
 		Message: message.Message{Account: "acme", Channel: message.ChannelEmail, To: "ann@example.org"}}, nil
 }
 
-func (*distantStore) List(context.Context, message.Query) (message.Page, error) {
-	return message.Page{}, nil
-}
-
-func (*distantStore) ListSenders(context.Context, string, string) ([]string, error) {
-	return []string{"acme"}, nil
-}
-
 type withCallbackURL struct{ Channels }
 
 func (withCallbackURL) NewCallbackWith(*message.Record, httpapi.StatusUpdate) *message.Record {
@@ -99,8 +91,6 @@ func TestConcurrentRequestsShareTransactions(t *testing.T) {
 		}, []string{"reports"}},
 		"bounce": {func(ctx context.Context, h *Handler) error { return applyBounces(ctx, h, 1) },
 			[]string{"reports", "suppressions", "callbacks"}},
-		"STOP": {func(ctx context.Context, h *Handler) error { return h.applyKeyword(ctx, keyword{isStop: true}) },
-			[]string{"suppressions"}},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			h, store := newDistantHandler()

@@ -3,10 +3,7 @@ package tracking
 import (
 	"context"
 	"errors"
-	"fmt"
 
-	"forebay/httpapi/admin"
-	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -34,45 +31,4 @@ func (t *Tracker) findOriginal(
 		return r, nil
 	}
 	return original, err
-}
-
-// cancelUndrained is like drain.Drain.Cancel, but does not report a message as canceled while
-// another node's copy of it can still be sent. The store decides if it can. Without the store, every
-// other node must confirm that it has accepted no copy.
-func (t *Tracker) cancelUndrained(ctx context.Context, r *message.Record) (message.Record, error) {
-	if r.IdempotencyKey == "" {
-		return t.cfg.Drain.Cancel(ctx, r.ID)
-	}
-	if !r.StoredAt.IsZero() {
-		return message.Record{}, sink.ErrNotFound
-	}
-	if t.cfg.Store.Health().Up {
-		stored, err := t.cfg.Drain.CancelInStore(ctx, r.ID)
-		if err == nil || errors.Is(err, sink.ErrNotFound) {
-			return stored, err
-		}
-	}
-	if err := t.checkNoOtherCopy(ctx, r); err != nil {
-		return message.Record{}, err
-	}
-	return t.cfg.Drain.Cancel(ctx, r.ID)
-}
-
-// checkNoOtherCopy returns message.ErrUnavailable if another node may have accepted r too.
-func (t *Tracker) checkNoOtherCopy(ctx context.Context, r *message.Record) (errs error) {
-	keys := []message.IdempotencyKey{r.ScopedIdempotencyKey()}
-	req := newNodeRequest(routeIdempotencyKeys, "", keys)
-	admin.CallOtherNodes(ctx, t.cfg.Nodes, req, func(statuses []idempotencyKeyStatus, err error) {
-		for _, s := range statuses {
-			if s.State == idempotencyKeyBeingWritten || s.State == idempotencyKeyAccepted {
-				err = errors.New("another node has its idempotency key")
-			}
-		}
-		errs = errors.Join(errs, err)
-	})
-	if errs != nil {
-		// errs is not wrapped, because the client would be told that the message is on another node.
-		return fmt.Errorf("%w: the message may have a second ID: %v", message.ErrUnavailable, errs)
-	}
-	return nil
 }

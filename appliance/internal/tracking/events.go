@@ -33,9 +33,8 @@ func (t *Tracker) listEventDeliveries(
 	return p.Records, err
 }
 
-// cancelDeliveries cancels each of an event's deliveries that can still be canceled. It returns
-// httpapi.ErrNotCancelable if no delivery can be canceled. The status of the event itself remains
-// "stored".
+// cancelDeliveries is CancelStored for an event, whose own status remains "stored". It succeeds if
+// a delivery is canceled and none is pending.
 func (t *Tracker) cancelDeliveries(
 	ctx context.Context, event message.Record,
 ) (message.Record, error) {
@@ -47,6 +46,8 @@ func (t *Tracker) cancelDeliveries(
 		i := slices.IndexFunc(event.Deliveries, func(d message.Record) bool { return d.ID == r.ID })
 		event.Deliveries[i], cancelErr = r, nil
 	}
+
+	isAnyPending := false
 	for i := range event.Deliveries {
 		d := &event.Deliveries[i]
 		// One durable write or read also makes all earlier cancellations durable.
@@ -54,13 +55,20 @@ func (t *Tracker) cancelDeliveries(
 		if !d.Status.IsPending() && !needsConfirmation {
 			continue
 		}
-		canceledRecord, err := t.cancelMessage(ctx, event.Account, d.ID)
-		switch {
+		switch current, err := t.cancelMessage(ctx, event.Account, d.ID); {
 		case err == nil:
-			*d, cancelErr = canceledRecord, nil
-		case !errors.Is(err, httpapi.ErrNotCancelable):
+			*d, cancelErr = current, nil
+		case errors.Is(err, httpapi.ErrStillPending):
+			isAnyPending = true
+		case errors.Is(err, httpapi.ErrNotCancelable):
+			*d = current
+		default:
 			return event, err
 		}
+	}
+
+	if isAnyPending {
+		return event, httpapi.ErrStillPending
 	}
 	return event, cancelErr
 }

@@ -12,16 +12,16 @@ import (
 	"forebay/wal/message"
 )
 
-// cancelFallback completes the cancellation of first, for which cancelMessage has returned
-// firstErr. The request succeeds if it cancels the fallback of a message that has not arrived.
+// cancelFallback completes the cancellation of first, which is no longer pending, and for which
+// cancelMessage has returned firstErr. The request also succeeds if it cancels the fallback of a
+// message that has not arrived.
 func (t *Tracker) cancelFallback(ctx context.Context, first *message.Record, firstErr error) error {
-	// A message that is canceled in the WAL is stored with a canceled fallback.
-	if !first.HasFallback || first.StoredAt.IsZero() || first.Status.IsPending() {
+	if !first.HasFallback {
 		return firstErr
 	}
 	_, err := t.cancelMessage(ctx, first.Account, first.ID.FallbackID())
 	isUnneeded := err == nil && first.DecideFallback() == message.CancelFallback
-	if isUnneeded || errors.Is(err, message.ErrNotFound) {
+	if isUnneeded || errors.Is(err, message.ErrNotFound) || errors.Is(err, httpapi.ErrNotCancelable) {
 		return firstErr
 	}
 	return err

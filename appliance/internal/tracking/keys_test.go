@@ -60,7 +60,6 @@ func TestIdempotencyKeyAcceptedByTwoNodesReplaysConsistently(t *testing.T) {
 type fixedReplicator bool
 
 func (r fixedReplicator) WaitUntilReplicated(message.ID) bool { return bool(r) }
-func (r fixedReplicator) CanCancelInWALOnly(message.ID) bool  { return bool(r) }
 
 // A client may delete its own copy of a message unless the response says that there is no replica.
 func TestReplayFromPeerSaysWhetherMessageIsReplicated(t *testing.T) {

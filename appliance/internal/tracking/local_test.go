@@ -3,7 +3,6 @@ package tracking
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -11,7 +10,6 @@ import (
 	"time"
 
 	"forebay/sink"
-	"forebay/sink/dispatch"
 	"forebay/wal/badgerfile"
 	"forebay/wal/message"
 )
@@ -143,19 +141,9 @@ func (emptyWAL) FindByClientRef(context.Context, string, string, message.Mode) (
 
 func (emptyWAL) LastAcceptedID() message.ID { return message.ID{} }
 
-type unownedQueue struct{ sink.Queue }
-
-func (unownedQueue) Ownership() *sink.QueueOwnership { return &sink.QueueOwnership{} }
-
-func newIdleDispatcher() *dispatch.Dispatcher {
-	return dispatch.New(dispatch.Config{Queue: unownedQueue{}, NodeCount: func() int { return 1 },
-		Logger: slog.New(slog.DiscardHandler)})
-}
-
-// A reference with many messages takes a second search, for the deliveries of its events.
 func TestSearchForPendingMessagesCostsAsMuchAsSmallerIndex(t *testing.T) {
 	for _, test := range []struct{ finishedWithRef, otherPending, wantPages int }{
-		{20_000, 10, 2 + 2}, {10, 20_000, 1}, {1500, 20_000, 3 + 3},
+		{20_000, 10, 2}, {10, 20_000, 1}, {1500, 20_000, 3},
 	} {
 		store, now := &indexedStore{}, time.Now()
 		add := func(count int, ref string, status message.Status) {
@@ -169,15 +157,12 @@ func TestSearchForPendingMessagesCostsAsMuchAsSmallerIndex(t *testing.T) {
 		add(test.finishedWithRef, "r", message.Sent)
 		add(test.otherPending, "other", message.Scheduled)
 		add(1, "r", message.Scheduled)
-		tracker := New(Config{Store: store, WAL: emptyWAL{}, Dispatcher: newIdleDispatcher()})
-		ids, err := tracker.stopAndFindLocally(t.Context(), "a",
+		tracker := New(Config{Store: store, WAL: emptyWAL{}})
+		ids, err := tracker.findPendingLocally(t.Context(), "a",
 			message.Query{Account: "a", ClientRef: "r", Limit: 1000})
 		if len(ids) != 1 || err != nil || store.pages != test.wantPages {
 			t.Errorf("%+v: got %d messages in %d pages, error %v", test, len(ids), store.pages, err)
 		}
-		ctx, cancel := context.WithCancel(t.Context())
-		cancel()
-		_ = tracker.Run(ctx) // the search may have stopped the campaign
 	}
 }
 

@@ -3,6 +3,8 @@ package tracking
 import (
 	"cmp"
 	"context"
+	"errors"
+	"net/http"
 	"strconv"
 	"time"
 
@@ -45,7 +47,7 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 		Route: routeCancelMessage, Summary: "cancel message :message",
 		MinRole:      admin.RoleOperator,
 		Command:      "message cancel ID",
-		Handle:       func(req *admin.Request) (any, error) { return t.runActionOnRequestedMessage(req, t.Cancel) },
+		Handle:       t.cancelForOperator,
 		HandleOnNode: adaptToNodeHandler(t.cancelLocalMessage),
 	}, {
 		Route:   "GET /accounts/:account/messages/counts",
@@ -93,6 +95,18 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 	}}, t.nodeToNodeOperations()...)
 }
 
+func (t *Tracker) cancelForOperator(req *admin.Request) (any, error) {
+	return t.runActionOnRequestedMessage(req, func(
+		ctx context.Context, accountID string, id message.ID,
+	) (message.Record, error) {
+		r, err := t.Cancel(ctx, accountID, id)
+		if errors.Is(err, httpapi.ErrCancelPending) {
+			req.ResponseStatus, err = http.StatusAccepted, nil
+		}
+		return r, err
+	})
+}
+
 // runActionOnRequestedMessage calls action for the message whose ID is in the request's URL path.
 // It converts the record that action returns to the admin API's representation.
 func (t *Tracker) runActionOnRequestedMessage(
@@ -106,6 +120,10 @@ func (t *Tracker) runActionOnRequestedMessage(
 	if err != nil {
 		return nil, err
 	}
+	if r.ID.IsZero() { // stopped, but unreadable for now
+		return httpapi.MessageIDView{ID: id}, nil
+	}
+
 	v := req.MessageView(&r)
 	if r.IsEvent() {
 		t.addSummary(req, &v, summarize(r.Deliveries, len(r.Deliveries) == maxEventDeliveries))

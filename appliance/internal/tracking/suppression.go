@@ -3,15 +3,53 @@ package tracking
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
+	"forebay/appliance/internal/stops"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink"
 	"forebay/wal/message"
 )
+
+// UpdateSuppressions implements httpapi.MessageService. entries must not be empty.
+func (t *Tracker) UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error {
+	if maxEntries == 0 {
+		return t.cfg.Stops.UpdateList(ctx, entries)
+	}
+	err := t.ImportSuppressions(ctx, entries, maxEntries)
+	if err == nil {
+		t.cfg.Stops.RecordAdditions(ctx, entries)
+	}
+	return err
+}
+
+// ImportSuppressions implements httpapi.MessageService. It counts against the account's share of
+// concurrent store queries. entries must not be empty.
+func (t *Tracker) ImportSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error {
+	_, err := withQuerySlot(ctx, t, entries[0].Account, func(ctx context.Context) (none struct{}, _ error) {
+		// An earlier removal must not be applied after these entries.
+		if err := t.cfg.Stops.AwaitLists(ctx); err != nil {
+			return none, err
+		}
+		return none, t.cfg.Store.UpdateSuppressions(ctx, entries, maxEntries)
+	})
+	return err
+}
+
+// ListSuppressions implements httpapi.MessageService. It counts against the account's share of
+// concurrent store queries.
+func (t *Tracker) ListSuppressions(
+	ctx context.Context, account, startAddress string, limit int,
+) ([]message.Suppression, error) {
+	return withQuerySlot(ctx, t, account, func(ctx context.Context) ([]message.Suppression, error) {
+		if err := t.cfg.Stops.AwaitLists(ctx); err != nil {
+			return nil, err
+		}
+		return t.cfg.Store.ListSuppressions(ctx, account, startAddress, limit)
+	})
+}
 
 // SuppressionView is an element of the response to GET /messages/MESSAGE/suppressions.
 type SuppressionView struct {
@@ -59,17 +97,10 @@ func (t *Tracker) listRecipientSuppressions(req *admin.Request) (any, error) {
 func (t *Tracker) findSuppressions(
 	ctx context.Context, account, address string,
 ) ([]message.Suppression, error) {
-	isOther := func(entry message.Suppression) bool { return entry.Address != address }
-	for limit := 8; ; limit *= 2 {
-		entries, err := t.cfg.Store.ListSuppressions(ctx, account, address, limit)
-		if err != nil {
-			return nil, fmt.Errorf("read suppression list: %w", err)
-		}
-		entries = slices.DeleteFunc(entries, isOther)
-		if len(entries) < limit {
-			return entries, nil
-		}
+	if err := t.cfg.Stops.AwaitLists(ctx); err != nil {
+		return nil, err
 	}
+	return stops.FindEntries(ctx, t.cfg.Store, account, address)
 }
 
 func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {

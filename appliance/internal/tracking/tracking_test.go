@@ -79,6 +79,7 @@ func TestAccountCanNeitherReadNorCancelMessageOfAnother(t *testing.T) {
 
 		for name, call := range map[string]func(context.Context, string, message.ID) (message.Record, error){
 			"Get": tracker.Get, "GetWithContent": tracker.GetWithContent, "Cancel": tracker.Cancel,
+			"CancelStored": tracker.CancelStored,
 		} {
 			if got, err := call(t.Context(), "eve", r.ID); !errors.Is(err, message.ErrNotFound) || got.To != "" {
 				t.Fatalf("in the %s: %s returns the recipient %q and %v, want ErrNotFound", place, name, got.To, err)

@@ -183,6 +183,20 @@ func (w *writer) writeSuppressions(key []byte, entries []message.Suppression) er
 	return err
 }
 
+// CountSuppressions implements sink.StopFollower.
+func (d *database) CountSuppressions(ctx context.Context, account string) (count int, err error) {
+	err = d.withSnapshot(ctx, "list_size", func(snap *snapshot) error {
+		data, err := getVerifiedValue(snap.txn, suppressionKey(account, ""))
+		if err == nil {
+			count = int(binary.BigEndian.Uint64(data))
+		} else if errors.Is(err, sink.ErrNotFound) {
+			return nil
+		}
+		return err
+	})
+	return count, err
+}
+
 // changeSuppressionCount adds delta to the number of entries in an account's list.
 func (w *writer) changeSuppressionCount(account string, delta, maxEntries int) error {
 	key, n := suppressionKey(account, ""), delta

@@ -13,11 +13,15 @@ import (
 )
 
 // Start returns a node that is ready and runs until the test ends.
-func Start(t *testing.T, rateLimiting raftstate.RateLimitSettings) *raftstate.Node {
+func Start(t *testing.T, rateLimiting raftstate.RateLimitSettings, options ...func(*raftstate.Config)) *raftstate.Node {
 	t.Helper()
-	node, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(),
+	cfg := raftstate.Config{NodeID: 1, Dir: t.TempDir(),
 		OnFatal:  func(err error) { t.Error(err) },
-		Settings: raftstate.Settings{RateLimiting: rateLimiting}})
+		Settings: raftstate.Settings{RateLimiting: rateLimiting}}
+	for _, option := range options {
+		option(&cfg)
+	}
+	node, err := raftstate.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,140 @@
+package stops
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"forebay/raftstate/failover"
+	"forebay/raftstate/stop"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+const (
+	// checkTimeout is below failover.DatabaseLease, so that the position and the lists that a check
+	// reads are those of one copy of the database.
+	checkTimeout = failover.DatabaseTimeout
+	// requestTime is how long a cutoff's messages are left to its request, which counts those that
+	// it cancels. It is twice as long as such a request works, and each repeat begins it again.
+	requestTime = 10 * time.Second
+)
+
+var errBeingCanceled = errors.New("a request is canceling the message")
+
+func (s *Service) match(r *message.Record) stop.Match { return s.cfg.Cluster.Stops.Journal().Match(r) }
+
+// isLeftToRequest disregards a stop from the future, whose node's clock is wrong.
+func isLeftToRequest(cancellation *stop.Stop) bool {
+	return cancellation != nil && cancellation.Cutoff != nil && !cancellation.Erases &&
+		time.Since(cancellation.At).Abs() < requestTime
+}
+
+// IsBeingCanceled implements dispatch.Stops.
+func (s *Service) IsBeingCanceled(r *message.Record) bool {
+	return isLeftToRequest(s.match(r).Cancellation)
+}
+
+// LastStopOf implements dispatch.Stops.
+func (s *Service) LastStopOf(r *message.Record) uint64 {
+	m := s.match(r)
+	if m.Cancellation != nil {
+		return max(m.ListPosition, m.Cancellation.Position)
+	}
+	return m.ListPosition
+}
+
+// BeforeInsert implements drain.Stops.
+func (s *Service) BeforeInsert(ctx context.Context, records []message.Record) {
+	var listPosition uint64
+	for i := range records {
+		r := &records[i]
+		switch m := s.match(r); {
+		case m.Cancellation == nil:
+			listPosition = max(listPosition, m.ListPosition)
+		case m.Cancellation.Erases:
+			*r = r.Tombstone()
+		case r.Status.IsPending() && !isLeftToRequest(m.Cancellation):
+			r.State = r.AsCanceled()
+		}
+	}
+
+	// The insert reads the lists, and would suppress a message by an entry that a START has lifted.
+	// An error cannot let a message through, because BeforeAttempt checks again.
+	if listPosition > 0 && s.cfg.Store.Health().Up {
+		ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+		defer cancel()
+		_ = s.follow(ctx, listPosition)
+	}
+}
+
+// BeforeAttempt implements dispatch.Stops.
+func (s *Service) BeforeAttempt(ctx context.Context, r *message.Record) (message.State, error) {
+	m := s.match(r)
+	switch {
+	case isLeftToRequest(m.Cancellation):
+		return r.State, errBeingCanceled
+	case m.Cancellation != nil:
+		return r.AsCanceled(), nil // the sweep erases it, if need be
+	case !r.Channel.UsesSuppressionList() || r.Test:
+		return r.State, nil
+	case m.ListPosition == 0 && s.hasLeader():
+		return r.State, nil // without a leader, this node's journal may lack stops that the lists have
+	}
+
+	state, err := s.applyLists(ctx, *r, m.ListPosition)
+	for _, open := range m.Open {
+		if err != nil || !state.Status.IsPending() || !s.cfg.Channels.CanSendThrough(r.Account, open.Open.Provider) {
+			continue
+		}
+
+		// The store may have lost the account's earlier message, so this one counts in its place.
+		entry := listStop(r.Account, stopEntries(open, []string{r.Account}))
+		entry.At, entry.IsLate = open.At, true
+		if err = s.changeLists(ctx, entry); err == nil {
+			state, err = s.applyLists(ctx, *r, s.match(r).ListPosition)
+		}
+	}
+	return state, err
+}
+
+// applyLists returns the state that the lists give r once they have reached a position.
+func (s *Service) applyLists(ctx context.Context, r message.Record, position uint64) (message.State, error) {
+	ctx, cancel := context.WithTimeout(sink.WithReservedConnections(ctx), checkTimeout)
+	defer cancel()
+	if position > 0 {
+		if err := s.follow(ctx, position); err != nil {
+			return r.State, err
+		}
+	}
+
+	r.RecipientStates = slices.Clone(r.RecipientStates)
+	for _, address := range r.NormalizedRecipients() {
+		entries, err := FindEntries(ctx, s.cfg.Store, r.Account, address)
+		if err != nil {
+			return r.State, err
+		}
+		for _, entry := range entries {
+			if r.Status.IsPending() {
+				r.ApplySuppression(entry)
+			}
+		}
+	}
+	return r.State, nil
+}
+
+// FindEntries returns all entries of a normalized address in an account's suppression list.
+func FindEntries(ctx context.Context, store sink.Store, account, address string) ([]message.Suppression, error) {
+	for limit := 8; ; limit *= 2 {
+		entries, err := store.ListSuppressions(ctx, account, address, limit)
+		if err != nil {
+			return nil, fmt.Errorf("read suppression list: %w", err)
+		}
+		entries = slices.DeleteFunc(entries, func(e message.Suppression) bool { return e.Address != address })
+		if len(entries) < limit {
+			return entries, nil
+		}
+	}
+}
