@@ -16,6 +16,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/stop"
 	"forebay/wal/message"
 )
 
@@ -34,13 +35,13 @@ func newFSMWithBreakers(t interface{ Fatalf(string, ...any) }) *fsm {
 // session.
 type lastLeaseRequestByNode map[uint16]*limiter.Request
 
-// drawCommand draws the kind and body of a random account, lease, settings or breaker command.
+// drawCommand draws the kind and body of a random account, lease, settings, breaker or stop command.
 func drawCommand(t *rapid.T, sessions lastLeaseRequestByNode) (kind string, body []byte) {
 	var cmd any
 	id := fmt.Sprintf("a%d", rapid.IntRange(0, 3).Draw(t, "account"))
 	node := uint16(rapid.IntRange(1, 3).Draw(t, "node"))
 	switch component := rapid.SampledFrom([]string{"account", "account", "lease", "lease", "lease", "lease", "limits",
-		"force", "breaker_report", "breaker_report"}).Draw(t, "component"); component {
+		"force", "breaker_report", "breaker_report", "stop"}).Draw(t, "component"); component {
 	case "account":
 		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).
 			Draw(t,
@@ -68,6 +69,8 @@ func drawCommand(t *rapid.T, sessions lastLeaseRequestByNode) (kind string, body
 	case "breaker_report":
 		kind, cmd = "breaker_report", breaker.StateReport{Node: node, Updates: []breaker.StateUpdate{{Service: "email",
 			Open: rapid.Bool().Draw(t, "open")}}}
+	case "stop":
+		kind, cmd = kindAddStop, stop.Add{Stops: []stop.Stop{exampleStop(rapid.IntRange(0, 9).Draw(t, "stop"))}}
 	case "force":
 		kind, cmd = "breaker_force", breaker.Override{Service: "email", Operator: "olga",
 			Mode: rapid.SampledFrom([]breaker.OverrideMode{breaker.ForcedOpen, breaker.NoOverride, breaker.NoOverride}).

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"slices"
+	"strings"
 	"time"
 
 	"forebay/wal/message"
@@ -31,13 +32,22 @@ func (j *Journal) Match(r *message.Record) (m Match) {
 	}
 
 	m.Cancellation = cmp.Or(j.erased.match(r), j.matchCutoff(r, true), j.canceled.match(r), j.matchCutoff(r, false))
-	if j.byList[r.Account] == nil && j.byList[""] == nil {
-		return m
-	}
-	for _, address := range r.NormalizedRecipients() {
-		j.matchRecipient(r, address, &m)
+
+	switch {
+	case !r.Channel.UsesSuppressionList() || (j.byList[r.Account] == nil && j.byList[""] == nil):
+	case r.Parts == nil && isNormalized(r.To): // saves an allocation
+		j.matchRecipient(r, r.To, &m)
+	default:
+		for _, address := range r.NormalizedRecipients() {
+			j.matchRecipient(r, address, &m)
+		}
 	}
 	return m
+}
+
+// isNormalized reports whether an address has only characters that no normalization changes.
+func isNormalized(address string) bool {
+	return strings.Trim(address, "abcdefghijklmnopqrstuvwxyz0123456789+-.@_") == ""
 }
 
 func (x *idIndexes) match(r *message.Record) *Stop {

@@ -10,16 +10,16 @@ import (
 )
 
 // These are upper bounds for the heap of a stop's parts with their index entries, without their
-// strings. Like all numbers in this file, they are rules of the state machine: changing one would
-// make replicas diverge.
+// strings. A map whose keys keep changing takes up to three times the size of its entries. Like all
+// numbers in this file, they are rules of the state machine: changing one would make replicas diverge.
 const (
-	stopBytes    = 400
-	idBytes      = 170
-	copiesBytes  = 200
-	cutoffBytes  = 280
-	entryBytes   = 400
-	removalBytes = 180 // in addition to entryBytes
-	keywordBytes = 700
+	stopBytes    = 420
+	idBytes      = 240
+	copiesBytes  = 280
+	cutoffBytes  = 380
+	entryBytes   = 520
+	removalBytes = 260 // in addition to entryBytes
+	keywordBytes = 950
 	forgetBytes  = 80
 	lastIDBytes  = 32
 	listBytes    = 100 // for an entry in another account's list

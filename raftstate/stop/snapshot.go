@@ -5,6 +5,7 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
+	jsonv1 "github.com/go-json-experiment/json/v1"
 )
 
 // Snapshot is the JSON encoding of a Journal.
@@ -49,4 +50,32 @@ func (j *Journal) UnmarshalJSONFrom(dec *jsontext.Decoder) error {
 		j.gaps.extend(g)
 	}
 	return nil
+}
+
+// A time.Duration has no default encoding, so the types that have one must choose it.
+var asNanoseconds = jsonv1.FormatDurationAsNano(true)
+
+type (
+	plainCopies Copies
+	plainStart  Start
+)
+
+// MarshalJSONTo implements json.MarshalerTo.
+func (c *Copies) MarshalJSONTo(enc *jsontext.Encoder) error {
+	return json.MarshalEncode(enc, (*plainCopies)(c), asNanoseconds)
+}
+
+// UnmarshalJSONFrom implements json.UnmarshalerFrom.
+func (c *Copies) UnmarshalJSONFrom(dec *jsontext.Decoder) error {
+	return json.UnmarshalDecode(dec, (*plainCopies)(c), asNanoseconds)
+}
+
+// MarshalJSONTo implements json.MarshalerTo.
+func (s *Start) MarshalJSONTo(enc *jsontext.Encoder) error {
+	return json.MarshalEncode(enc, (*plainStart)(s), asNanoseconds)
+}
+
+// UnmarshalJSONFrom implements json.UnmarshalerFrom.
+func (s *Start) UnmarshalJSONFrom(dec *jsontext.Decoder) error {
+	return json.UnmarshalDecode(dec, (*plainStart)(s), asNanoseconds)
 }

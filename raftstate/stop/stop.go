@@ -51,7 +51,7 @@ type Copies struct {
 	// KeyHash is the result of HashKey. An idempotency key can contain personal data.
 	KeyHash string `json:"key_hash"`
 	// Window is how far apart two IDs can be that a key links. Later, the key may be used again.
-	Window time.Duration `json:"window,format:nano"`
+	Window time.Duration `json:"window"`
 }
 
 // Cutoff cancels what an account had submitted when the request arrived.
@@ -85,7 +85,7 @@ type Start struct {
 	Sender Sender `json:"sender"`
 	// Key is the same for each repeat of the reply, which a store ignores for KeyTTL.
 	Key    string        `json:"key"`
-	KeyTTL time.Duration `json:"key_ttl,format:nano"`
+	KeyTTL time.Duration `json:"key_ttl"`
 }
 
 // Forget removes an erased person from the journal, and from every suppression list.
