@@ -113,12 +113,15 @@ func (b *bootstrapper) bootstrap() error {
 	if err := b.cfg.Format.Raise("the new cluster", s.Version); err != nil {
 		return fmt.Errorf("bootstrap cluster: %w", err)
 	}
-	// Start the Raft index at the current Unix time in milliseconds, so that a cluster has higher
-	// indexes than any cluster that was bootstrapped before it. Nodes compare indexes to decide
-	// which of two Raft states is newer.
-	s.AppliedIndex = max(s.AppliedIndex+1, uint64(time.Now().UnixMilli()))
+	s.AppliedIndex = firstIndexAfter(s.AppliedIndex)
 	return b.writeInitialSnapshot(s, 1, b.cfg.Cluster.Peers)
 }
+
+// firstIndexAfter returns the first Raft index of a cluster that starts from a state with the given
+// index. It is at least the Unix time in milliseconds, and so above the indexes that an earlier
+// incarnation has reached since that state. Nodes compare indexes to decide which of two states is
+// newer, and the store may hold the position of a stop that the state lacks.
+func firstIndexAfter(index uint64) uint64 { return max(index+1, uint64(time.Now().UnixMilli())) }
 
 // writeInitialSnapshot starts a new cluster with a new incarnation ID, by writing the cluster's
 // first Raft snapshot. The snapshot contains the state s and the given member addresses, and makes

@@ -1,6 +1,6 @@
 // Package raftstate holds the state that all nodes of a cluster share: accounts, plans, API keys,
-// endpoints, rate limits and circuit breakers. The state is replicated with hashicorp/raft. A
-// standalone node is a single-member cluster and runs the same code.
+// endpoints, rate limits, circuit breakers and the journal of stops. The state is replicated with
+// hashicorp/raft. A standalone node is a single-member cluster and runs the same code.
 //
 // # Diagnosing a node without a leader
 //
@@ -40,7 +40,7 @@
 //	secret/                        the types of stored secrets, and their encryption
 //	table/                         maps that charge accounts for memory, and enforce limits
 //	account/ endpoint/ limiter/    the pure state machines, and the node-local logic around them
-//	breaker/ fence/ fairshare/ heapsize/
+//	breaker/ fence/ fairshare/ heapsize/ stop/
 //	fsm.go, command.go             the Raft FSM, its commands and its snapshots
 //	raft_server.go                 the local Raft instance: leader, members and voters
 //	peers.go                       pings, and the last known status of the other nodes
@@ -58,6 +58,7 @@
 //	limits.go                      the rate limiter's leases
 //	expiry.go                      deleting expired tombstones, idempotency keys and usage
 //	database.go                    fencing: which copy of the database the cluster uses
+//	stops.go                       the journal of stops; purging erased data from the Raft files
 //	conflicts.go                   changes to endpoints and credentials that a restore has undone
 //	permissions.go                 changes to permissions, which a restore must keep
 //	state_copy.go, import.go       reading the state for an export; adding exported objects
@@ -149,9 +150,10 @@
 //     empty nodes never decides anything.
 //
 // A cluster starts from a snapshot: an empty state, a backup, or the state of the last surviving
-// node of a lost cluster. Its Raft indexes start above the index of that state, and at bootstrap no
-// lower than the current Unix time in milliseconds. Of any two states, the newer therefore has the
-// higher index.
+// node of a lost cluster. Its Raft indexes start above the index of that state, and no lower than
+// the current Unix time in milliseconds. Of any two states, the newer therefore has the higher
+// index, and the positions of stops keep increasing. That assumes a correct clock, and fewer than
+// 1,000 log entries a second on average over the cluster's life.
 //
 // A cluster gets an incarnation ID when it is bootstrapped, and every RPC carries that ID: nodes of
 // different incarnations reject each other's requests. RecoverCluster assigns a new incarnation ID,
