@@ -49,7 +49,9 @@ type ImportBatch struct {
 	Suppressions []message.Suppression
 	Usage        map[UsageKey]int64
 	Reports      []message.Report // reports that match no message yet
-	Next         []byte           // nil in the last batch
+	// StopPositions is set in the last batch of the live data, which completes their effects.
+	StopPositions *StopPositions
+	Next          []byte // nil in the last batch
 }
 
 // ImportedMessage is a message with the schedule of its delivery. It has a delivery if Destination

@@ -32,6 +32,9 @@ type Config struct {
 	// tools never call Run.
 	Node  uint16
 	Hooks sink.StoreHooks
+	// ClusterID returns the cluster whose journal of stops the store follows. It must not block.
+	// The default returns "".
+	ClusterID func() string
 	// OnCommit is called when a transaction has become durable. Its argument is the new value of
 	// Checkpoint.Position, which counts the store's transactions. OnCommit must return quickly.
 	OnCommit func(position uint64)
@@ -72,6 +75,9 @@ func (c Config) withDefaults() Config {
 			now := time.Now().UnixMilli()
 			return message.ClockReading{Wall: now, Node: message.NodeInstant(now)}
 		}
+	}
+	if c.ClusterID == nil {
+		c.ClusterID = func() string { return "" }
 	}
 	c.Format = cmp.Or(c.Format, compat.NewTracker(compat.Supported()))
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))

@@ -99,7 +99,7 @@ func firstBlockKeyAt(t time.Time) []byte {
 func (e *Export) ReadLiveData(ctx context.Context, cursor []byte) (sink.ImportBatch, error) {
 	keysFrom := e.replayFrom.Add(-e.Settings().IdempotencyTTL)
 	// Cursors are stored in the database, so new sections must be added at the end.
-	return e.readSections(ctx, cursor, []exportSection{
+	batch, err := e.readSections(ctx, cursor, []exportSection{
 		{[]byte{keyPrefixSuppression}, (*exportBatch).addSuppression},
 		{[]byte{keyPrefixUsage}, (*exportBatch).addUsage},
 		{[]byte{keyPrefixUnmatchedReport}, (*exportBatch).addReport},
@@ -109,6 +109,13 @@ func (e *Export) ReadLiveData(ctx context.Context, cursor []byte) (sink.ImportBa
 		{[]byte{keyPrefixDeferredBySubqueue}, (*exportBatch).addDelivery},
 		{firstBlockKeyAt(e.replayFrom), (*exportBatch).addBlock},
 	})
+	if err != nil || batch.Next != nil {
+		return batch, err
+	}
+
+	positions, err := e.StopPositions(ctx)
+	batch.StopPositions = &positions
+	return batch, err
 }
 
 // ReadHistory implements sink.ImportSource.

@@ -42,7 +42,7 @@ func TestGoldenFormat(t *testing.T) {
 			}
 		})
 		golden.Check(t, compat.V5, func(g *golden.File) {
-			f := newFixture(t, func(*Config) {})
+			f := newFixture(t, func(c *Config) { c.ClusterID = func() string { return "cluster" } })
 			writeStopPositions(f)
 			f.updateBadgerDirectly(func(txn *badger.Txn) error { return describeEntries(g, txn) })
 		})

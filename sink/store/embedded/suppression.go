@@ -186,29 +186,34 @@ func (w *writer) writeSuppressions(key []byte, entries []message.Suppression) er
 // CountSuppressions implements sink.StopFollower.
 func (d *database) CountSuppressions(ctx context.Context, account string) (count int, err error) {
 	err = d.withSnapshot(ctx, "list_size", func(snap *snapshot) error {
-		data, err := getVerifiedValue(snap.txn, suppressionKey(account, ""))
-		if err == nil {
-			count = int(binary.BigEndian.Uint64(data))
-		} else if errors.Is(err, sink.ErrNotFound) {
-			return nil
-		}
+		count, err = d.readSuppressionCount(snap.txn, account)
 		return err
 	})
 	return count, err
 }
 
+// readSuppressionCount returns 0 for a corrupt count, which would otherwise block every later stop.
+func (d *database) readSuppressionCount(txn *badger.Txn, account string) (int, error) {
+	data, err := getVerifiedValue(txn, suppressionKey(account, ""))
+	if errors.Is(d.treatCorruptAsNotFound(err), sink.ErrNotFound) {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+	return int(binary.BigEndian.Uint64(data)), nil
+}
+
 // changeSuppressionCount adds delta to the number of entries in an account's list.
 func (w *writer) changeSuppressionCount(account string, delta, maxEntries int) error {
-	key, n := suppressionKey(account, ""), delta
-	if data, err := getVerifiedValue(w.txn, key); err == nil {
-		n += int(binary.BigEndian.Uint64(data))
-	} else if !errors.Is(err, sink.ErrNotFound) {
+	n, err := w.store.readSuppressionCount(w.txn, account)
+	if err != nil {
 		return err
 	}
-	if n > maxEntries {
+	if n += delta; n > maxEntries {
 		return message.ErrSuppressionListFull
 	}
-	w.setKey(key, binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
+	w.setKey(suppressionKey(account, ""), binary.BigEndian.AppendUint64(nil, uint64(max(0, n))))
 	return nil
 }
 

@@ -99,6 +99,8 @@ type AdoptionCandidate struct {
 	PendingCount        uint64 // messages that the database lists as still to be sent
 	MissingCount        uint64 // accepted messages that the database lacks
 	RecoverableCount    uint64 // the missing messages that a WAL still holds
+	StopPosition        uint64 // the lower of this cluster's sink.StopPositions
+	PredatesJournal     bool   // it was last used by a release without the journal of stops
 }
 
 // InspectCandidate reads the database in Config.URL without modifying it, even if the cluster has
@@ -131,6 +133,9 @@ func (s *Store) InspectCandidate(
 	c.OwnedByOtherCluster = info.ownerClusterID != "" && info.ownerClusterID != s.clusterID
 	if info.ownerClusterID != "" { // a database without an owner may have no tables
 		err = conn.QueryRow(ctx, "SELECT count(*) FROM deliveries").Scan(&c.PendingCount)
+		if err == nil {
+			err = s.inspectStopPositions(ctx, conn.Conn, &c)
+		}
 	}
 
 	c.MissingCount, c.RecoverableCount = countSeqs(accepted), countSeqs(inWAL)
@@ -151,6 +156,16 @@ func (s *Store) InspectCandidate(
 	c.MissingCount -= storedCount
 	c.RecoverableCount -= storedCountInWAL
 	return c, err
+}
+
+func (s *Store) inspectStopPositions(ctx context.Context, conn *pgx.Conn, c *AdoptionCandidate) error {
+	p, err := s.readStopPositions(ctx, conn)
+	if sqlState(err) == "42P01" { // undefined_table
+		c.PredatesJournal = true
+		return nil
+	}
+	c.StopPosition = min(p.Lists, p.Messages)
+	return err
 }
 
 const findSamplesSQL = `/* find_samples */ SELECT EXISTS (

@@ -69,6 +69,10 @@
 // as the message is pending: accepted, scheduled, queued or sending. Both rows always change
 // together, and a transaction locks the message's row before the delivery's row.
 //
+// A transaction that changes suppression lists first locks their rows in suppression_counts, in the
+// order of the accounts (see queueListLocks). AdvanceLists locks its position before those rows, and
+// locks no message.
+//
 // # Connections
 //
 // Inserts, the dispatcher, lookups of idempotency keys and maintenance may use the whole pool (see

@@ -193,6 +193,9 @@ func (s *Store) writeImportBatch(ctx context.Context, tx *transaction, b sink.Im
 	if err == nil {
 		err = s.importIdempotencyKeys(ctx, tx, b.KeyHolders)
 	}
+	if p := b.StopPositions; err == nil && p != nil {
+		_, err = tx.Exec(ctx, importStopPositionsSQL, s.clusterID, p.Lists, p.Messages)
+	}
 	if err != nil || len(b.Messages) == 0 {
 		return err
 	}

@@ -325,6 +325,15 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			return f.UpdateSuppressions(ctx, []message.Suppression{{Account: "big", Address: "+4915177"}}, 0)
 		}},
 		{"lift STOP", 10, func() error { return f.LiftStop(ctx, sinktest.NewOptIn("sms", "+493077", "")) }},
+		{"advance lists", 30, func() error {
+			from, err := f.StopPositions(ctx)
+			if err != nil {
+				return err
+			}
+			return f.AdvanceLists(ctx, from.Lists, from.Lists+1, []sink.ListStep{
+				stopStep("big", "+493078"), {OptIn: new(sinktest.NewOptIn("sms", "+493078", ""))}})
+		}},
+		{"suppress pending", 60, func() error { return f.SuppressPending(ctx, "big", []string{"+4915177"}) }},
 		{"list senders", 20, func() error { _, err := f.ListSenders(ctx, "sms", "+491511"); return err }},
 		{"suppressions", 30, func() error { _, err := f.ListSuppressions(ctx, "big", "+49305", 20); return err }},
 		{"count", 10, func() error {

@@ -55,7 +55,17 @@ func TestStoreWorksBehindPgbouncer(t *testing.T) {
 			}
 		})
 	}
+	for i := range uint64(10) {
+		steps := []sink.ListStep{stopStep("account", "+491"), {OptIn: new(sinktest.NewOptIn("sms", "+491", ""))}}
+		if i%2 == 0 {
+			steps = append(steps, stopStep("account", "rejected\x00"))
+		}
+		if err := f.AdvanceLists(t.Context(), i, i+1, steps); err != nil {
+			t.Error(err)
+		}
+	}
 	wg.Wait()
+	f.wantStopPositions(t, 10, 0)
 	if page, err := f.List(t.Context(), message.Query{Status: message.Sent, Limit: 1000}); err != nil ||
 		len(page.Records) != 480 {
 		t.Errorf("got %d sent messages and error %v, want 480", len(page.Records), err)

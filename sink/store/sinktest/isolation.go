@@ -36,6 +36,8 @@ var sharedMethods = map[string]string{
 	"FinalizeUnreportedMessages": "a timer, for all accounts together",
 	"Backlog":                    "a timer, for all accounts together",
 	"ListSenders":                "a person's STOP, for all accounts together",
+	"StopPositions":              "the node, for all accounts together",
+	"AdvanceMessages":            "the leader, for all accounts together",
 	"ListCallbacks":              "operators",
 	"ListSuppressionAccounts":    "operators",
 	"EraseMessages":              "operators",
@@ -396,6 +398,16 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 		{"UpdateSuppressions", "add the neighbors' recipient",
 			suppress(tenantAccount+"2", sharedRecipient, message.ReasonBounce)},
 		{"UpdateSuppressions", "remove", suppress(tenantAccount, sharedRecipient, "")},
+		{"AdvanceLists", "", func(ctx context.Context) error {
+			return advanceLists(ctx, s, entryStep(newStop(tenantAccount, "+4930123456", "sms")),
+				startStep("sms", "+4930123456", ""), changeStep(tenantAccount, sharedRecipient, ""))
+		}},
+		{"CountSuppressions", "", func(ctx context.Context) error {
+			return errorOf(s.CountSuppressions(ctx, tenantAccount))
+		}},
+		{"SuppressPending", "the neighbors' recipient", func(ctx context.Context) error {
+			return s.SuppressPending(ctx, tenantAccount+"2", []string{sharedRecipient})
+		}},
 		{"LiftStop", "nothing to lift", func(ctx context.Context) error {
 			return s.LiftStop(ctx, NewOptIn("sms", "+4930123456", ""))
 		}},

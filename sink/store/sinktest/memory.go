@@ -323,6 +323,15 @@ func (w *memoryWorkload) operations(whileQueued []StoreOperation) (operations []
 		"LiftStop": func(ctx context.Context, r *message.Record) error {
 			return s.LiftStop(ctx, NewOptIn("whatsapp", r.To, ""))
 		},
+		"CountSuppressions": func(ctx context.Context, r *message.Record) error {
+			return keep(s.CountSuppressions(ctx, r.Account))
+		},
+		"StopPositions": func(ctx context.Context, _ *message.Record) error {
+			return keep(s.StopPositions(ctx))
+		},
+		"AdvanceMessages": func(ctx context.Context, _ *message.Record) error {
+			return s.AdvanceMessages(ctx, sink.StopPositions{ServerID: s.Health().ServerID}, 1)
+		},
 		"CountInSequenceRange": func(ctx context.Context, _ *message.Record) error {
 			return keep(s.CountInSequenceRange(ctx, w.node.id, 1, w.node.seq))
 		},
@@ -377,6 +386,25 @@ func (w *memoryWorkload) operations(whileQueued []StoreOperation) (operations []
 	add("UpdateSuppressions", "metadata", suppressQueued)
 	add("AddUniqueCallbacks", "metadata", func(ctx context.Context) error {
 		return s.AddUniqueCallbacks(ctx, newUniqueCallbacks(w.records[0].Account, w.ids()...))
+	})
+
+	add("Insert", "before a stop", func(ctx context.Context) error {
+		m := largestMetadata()
+		m.Body = "hello"
+		return w.insertSet(ctx, 3*MaxHeldBytes/2/m.EncodedSizeHint(), message.Queued, m)
+	})
+	add("AdvanceLists", "", func(ctx context.Context) error {
+		return advanceLists(ctx, s, changeStep(tenantAccount, memoryRecipient, message.ReasonManual))
+	})
+	add("SuppressPending", "", func(ctx context.Context) error {
+		if err := s.SuppressPending(ctx, tenantAccount, []string{memoryRecipient}); err != nil {
+			return err
+		}
+		last, err := s.GetEnvelope(ctx, tenantAccount, w.records[len(w.records)-1].ID)
+		if err == nil && last.Status != message.Suppressed {
+			err = fmt.Errorf("the last message is %v", last.Status)
+		}
+		return err
 	})
 	return operations
 }

@@ -4,7 +4,7 @@
 // The files of this package are:
 //
 //	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go,
-//	                   scheduled_suppressions.go
+//	                   scheduled_suppressions.go, stops.go
 //	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go,
 //	                   bulk.go, envelopes.go
 //	retention          retention.go
@@ -114,6 +114,13 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"suppression lists are separate", s.testSuppressionListsAreSeparate},
 			{"entries of one address", s.testEntriesOfOneAddress},
 			{"START never lifts a later STOP", s.testStartNeverLiftsLaterStop},
+			{"stop positions are compare-and-set", s.testStopPositionsAreCompareAndSet},
+			{"list steps apply in order", s.testListStepsApplyInOrder},
+			{"repeated START lifts nothing", s.testRepeatedStartLiftsNothing},
+			{"replayed entries change nothing", s.testReplayedEntriesChangeNothing},
+			{"largest advance is atomic", s.testLargestAdvanceIsAtomic},
+			{"unstorable step is skipped", s.testUnstorableStepIsSkipped},
+			{"suppress pending by the resulting list", s.testSuppressPendingUsesResultingList},
 			{"list senders", s.testListSenders},
 			{"usage", s.testUsage},
 			{"lifecycle model", s.testLifecycleModel},
