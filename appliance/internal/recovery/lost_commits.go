@@ -18,8 +18,9 @@ type Fencer interface {
 }
 
 // lostCommits remembers that the database has lost messages that it had committed, as it does in a
-// failover to an asynchronous standby. The WAL restores the messages. It has none of the opt-outs,
-// cancellations and delivery reports that were lost with them, so operators must be told.
+// failover to an asynchronous standby. The WAL restores the messages, and the journal the stops.
+// Neither has the delivery reports, bounces and large imports of suppressions that were lost with
+// them, so operators must be told.
 type lostCommits struct {
 	fencer Fencer
 

@@ -68,7 +68,7 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier, release string) []
 		Route: "POST /database/adopt", Summary: "adopt a database that the cluster has rejected",
 		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
 		Command:      "database adopt",
-		Handle:       func(req *admin.Request) (any, error) { return adoptDatabase(req, verifier.store) },
+		Handle:       func(req *admin.Request) (any, error) { return dataDir.adoptDatabase(req, verifier.store) },
 		HandleOnNode: admin.NewNodeHandler(dataDir.listSequenceNumbers), LongRunning: true,
 	}}
 }

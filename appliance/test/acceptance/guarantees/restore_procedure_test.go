@@ -103,16 +103,12 @@ func TestRestoreProcedureKeepsStoppedMessagesStopped(t *testing.T) {
 			pg.Stop(pgtest.StopFast)
 			time.Sleep(failover.Target) // until the node has noticed
 
-			_, err := n.Admin.ForceBreaker(t.Context(), "plain", "open")
-			must(t, "force the breaker open", err)
 			pg.RestoreFrom(backup)
 			acceptance.AwaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired,
-				"cancellations, opt-outs, erasures and delivery reports that the database lacks are undone")
+				"applies its recent cancellations, opt-outs and erasures to the database again")
 			must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
 
-			c.repeatStopsLate()
-			_, err = n.Admin.ForceBreaker(t.Context(), "plain", "auto")
-			must(t, "return the breaker to automatic control", err)
+			time.Sleep(time.Until(c.dueAt) + 10*time.Second)
 			must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
 			c.checkOnlyWantedMessageIsSent()
 
