@@ -103,6 +103,7 @@ func provokeResponses(t *testing.T, rt *route) (responses []*httptest.ResponseRe
 		"unknown parameter": func(s *routeSample) { s.query = "unknown=1" },
 		"malformed body":    func(s *routeSample) { s.body = "{" },
 		"overloaded":        func(s *routeSample) { s.pressure = PressureCritical },
+		"in flight":         func(s *routeSample) { s.cfg.Messages = inFlightMessages{s.cfg.Messages} },
 		"rate limited": func(s *routeSample) {
 			s.decision = limiter.Decision{Reason: limiter.ReasonRateLimit, RetryAfter: time.Second}
 		},

@@ -141,6 +141,17 @@ func (acceptingHooks) ReceiveReport(context.Context, string, http.Header, []byte
 	return nil
 }
 
+// inFlightMessages is a MessageService whose messages cannot be canceled at once.
+type inFlightMessages struct{ MessageService }
+
+func (inFlightMessages) Cancel(context.Context, string, message.ID) (message.Record, error) {
+	return message.Record{}, ErrCancelPending
+}
+
+func (inFlightMessages) CancelStored(context.Context, string, message.ID) (message.Record, error) {
+	return message.Record{}, ErrStillPending
+}
+
 // sampleMessages is a MessageService whose operations all succeed.
 type sampleMessages struct{ *fakeMessageService }
 

@@ -145,24 +145,35 @@ func (c *Client) WithPlan(plan string) *Client {
 // Do calls any JSON operation of the API, such as GET /v1/limits. It encodes body and decodes the
 // response into result. Both may be nil.
 func (c *Client) Do(ctx context.Context, method, path string, body, result any) error {
+	_, err := c.doWithStatus(ctx, method, path, body, result)
+	return err
+}
+
+// doWithStatus is like Do, and also returns the status code of a successful response.
+func (c *Client) doWithStatus(
+	ctx context.Context, method, path string, body, result any,
+) (status int, err error) {
 	r := request{method: method, path: path, header: http.Header{}}
 	if method != http.MethodGet {
 		r.setIdempotencyKey(NewIdempotencyKey())
 	}
 	if body != nil {
-		var err error
 		if r.body, err = encodeLine(body); err != nil {
-			return err
+			return 0, err
 		}
 		r.header.Set("Content-Type", "application/json")
 	}
 	r.decode = func(response *http.Response, text []byte) bool {
+		status = response.StatusCode
 		if result == nil {
-			return response.StatusCode == http.StatusNoContent || json.Valid(text)
+			return status == http.StatusNoContent || json.Valid(text)
 		}
 		return json.Unmarshal(text, result) == nil
 	}
-	return c.attemptWithRetries(ctx, r)
+	if err := c.attemptWithRetries(ctx, r); err != nil {
+		return 0, err
+	}
+	return status, nil
 }
 
 // call is Do with a typed result.

@@ -392,11 +392,14 @@ type Canceled struct {
 	Data    []Message `json:"data"`
 	HasMore bool      `json:"has_more"`
 
-	// Incomplete True if a matching message is being sent, or a node or the database did not respond. Retry the request.
+	// Incomplete True if a matching message may still be pending. With the status 202, it is stopped. With 200, repeat the request.
 	Incomplete bool `json:"incomplete,omitempty,omitzero"`
 
 	// MaybeSent How many of the canceled messages have `maybe_sent`. Omitted if none has.
 	MaybeSent int `json:"maybe_sent,omitempty,omitzero"`
+
+	// OutcomeOpen Set only by the client's methods that cancel. No further attempt starts, but one in flight may still arrive.
+	OutcomeOpen bool `json:"outcome_open,omitempty,omitzero"`
 }
 
 // Channel The delivery channel. `http` covers any other provider that the operator has configured, such as a chat service.
@@ -432,8 +435,8 @@ type Delivery struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -835,8 +838,8 @@ type LeftOutRecipient struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1040,6 +1043,9 @@ type Message struct {
 	// NextAttemptAt An RFC 3339 timestamp in UTC with millisecond precision.
 	NextAttemptAt Time `json:"next_attempt_at,omitempty,omitzero"`
 
+	// OutcomeOpen Set only by the client's methods that cancel. No further attempt starts, but one in flight may still arrive.
+	OutcomeOpen bool `json:"outcome_open,omitempty,omitzero"`
+
 	// Pricing Which of its rates Meta applies to a WhatsApp message. It is present once a status update from Meta has named
 	// it, and causes no callback of its own. Meta charges only for messages that become `delivered` or `read`.
 	Pricing    Pricing  `json:"pricing,omitempty,omitzero"`
@@ -1066,8 +1072,8 @@ type Message struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1115,8 +1121,8 @@ type MessageCount struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1423,8 +1429,8 @@ type Receipt struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1527,8 +1533,8 @@ type ResendRequest struct {
 // | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 // | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 // | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 // | `delivered` | The message reached the recipient. | `read` |
 // | `read` | WhatsApp reported that the recipient opened the message. | |
 // | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -1760,8 +1766,8 @@ type UsageCount struct {
 	// | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
 	// | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
 	// | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+	// | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+	// | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
 	// | `delivered` | The message reached the recipient. | `read` |
 	// | `read` | WhatsApp reported that the recipient opened the message. | |
 	// | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |

@@ -42,6 +42,7 @@ async function fetchJSON(method, path, body, { authorization, signal } = {}) {
   } catch {
     result = {};
   }
+  if (response.status === 202) return { ...result, isOutcomeOpen: true };
   if (response.ok) return result;
 
   const error = new Error(

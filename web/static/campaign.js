@@ -87,14 +87,16 @@ export class CampaignPanel {
         throw error;
       });
       this.onCanceled();
-    } while (result.has_more);
+    } while (result.has_more && !result.isOutcomeOpen);
 
-    showToast(
-      result.incomplete
-        ? "Canceled, except for messages that are being sent or cannot be reached. Try again."
-        : "All messages that were waiting are canceled.",
-    );
+    showToast(describeCancellation(result));
   }
+}
+
+function describeCancellation({ isOutcomeOpen, incomplete }) {
+  if (isOutcomeOpen) return "The messages are stopped. Attempts in flight may still arrive.";
+  if (incomplete) return "Some messages could not be stopped, and may still be sent. Try again.";
+  return "All messages that were waiting are canceled.";
 }
 
 function labelOf(row) {

@@ -8,7 +8,6 @@ import { formatCount, pluralize } from "./format.js";
 import {
   hasFailed,
   hasWorkingFallback,
-  isCancelable,
   isErased,
   isEvent,
   isPending,
@@ -417,7 +416,7 @@ export class MessagesView {
       setAttr($(id), "hidden", !applicable || isErased(message) || !this.admin.isAllowed(route));
     // The copy of an event would also go to the endpoints that already have it.
     const canResend = !isPending(message) && !isEvent(message) && !outcome.isResent,
-      canCancel = partsOf(message).some(isCancelable);
+      canCancel = partsOf(message).some(isPending);
     showButton("message-resend", "POST /messages/:message/resend", canResend);
     showButton("message-cancel", "POST /messages/:message/cancel", canCancel);
     for (const id of ["message-curl", "content-card"])
@@ -519,7 +518,10 @@ export class MessagesView {
       "Cancel message",
       "POST /messages/:message/cancel",
       { path: [this.message.id] },
-      "Message canceled.",
+      ({ isOutcomeOpen }) =>
+        isOutcomeOpen
+          ? "Message stopped. An attempt in flight may still arrive."
+          : "Message canceled.",
     );
     if (succeeded && this.message) this.loadMessage(this.message.id);
   }

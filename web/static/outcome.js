@@ -24,8 +24,8 @@ export const channelNoun = ({ channel }) =>
 
 export const failedStatuses = ["failed", "undelivered", "rejected", "suppressed", "expired"];
 export const hasFailed = ({ status }) => failedStatuses.includes(status);
-export const isCancelable = ({ status }) => ["accepted", "scheduled", "queued"].includes(status);
-export const isPending = (message) => isCancelable(message) || message.status === "sending";
+export const isPending = ({ status }) =>
+  ["accepted", "scheduled", "queued", "sending"].includes(status);
 export const isEvent = (message) => Boolean(message.type) && !message.to;
 export const isErased = ({ status, account }) => status === "stored" && !account;
 

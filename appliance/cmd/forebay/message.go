@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net/http"
 	"net/url"
 	"slices"
 	"strconv"
@@ -114,6 +115,20 @@ func printMessageList(w io.Writer, result any) {
 	}
 	printTableOf(w, page, "id", "accepted_at", "status", "channel", "priority", "account", "to",
 		"client_ref", "scheduled_at", "type", "title")
+}
+
+func messageCancelCommand(a *app) *cobra.Command {
+	cancel := func(ctx context.Context, c *admin.Client, args []string) error {
+		m, status, err := admin.CallWithStatus[jsontext.Value](ctx, c, routeFor("message cancel", args...), nil)
+		if err != nil {
+			return err
+		}
+		if status == http.StatusAccepted {
+			fmt.Fprintln(a.stderr, "stopped; an attempt in flight may still arrive")
+		}
+		return a.print(m, printFields)
+	}
+	return newCommand("cancel ID", a.withClient(cancel))
 }
 
 const followPollInterval = 500 * time.Millisecond // how often `message follow` polls

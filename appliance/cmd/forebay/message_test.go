@@ -45,6 +45,28 @@ func TestMessageFollowAndShowPrintAttempts(t *testing.T) {
 	}
 }
 
+func TestMessageCancelSaysWhenOutcomeIsOpen(t *testing.T) {
+	const note = "stopped; an attempt in flight may still arrive\n"
+	for _, tc := range []struct {
+		status int
+		body   string
+		want   commandResult
+	}{
+		{http.StatusOK, `{"id":"m1","status":"canceled"}`, commandResult{"id      m1\nstatus  canceled\n", "", 0}},
+		{http.StatusAccepted, `{"id":"m1","status":"sending"}`, commandResult{"id      m1\nstatus  sending\n", note, 0}},
+		{http.StatusAccepted, `{"id":"m1"}`, commandResult{"id  m1\n", note, 0}},
+	} {
+		api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(tc.status)
+			_, _ = w.Write([]byte(tc.body))
+		}))
+		t.Cleanup(api.Close)
+		if got := runCommand(t, t.TempDir(), nil, "message", "cancel", "m1", "--server", api.URL); got != tc.want {
+			t.Errorf("%d %s: got %+v, want %+v", tc.status, tc.body, got, tc.want)
+		}
+	}
+}
+
 // Most emails and many SMS get no report, and are not final for days.
 func TestMessageFollowWaitsForReportOnlyOnWhatsApp(t *testing.T) {
 	for channel, want := range map[string]string{"email": "sent", "http": "sent", "whatsapp": "delivered"} {

@@ -3,6 +3,8 @@
 package browser
 
 import (
+	"net/http"
+	"net/http/httptest"
 	"testing"
 	"time"
 
@@ -51,6 +53,27 @@ func TestStaffSeeAndCancelACampaign(t *testing.T) {
 	waitForText(t, ctx, "#campaign", "3\nEmail canceled")
 	waitFor(t, ctx, `document.getElementById("campaign-cancel").hidden`)
 	n.WaitForStatus(otherID, "scheduled")
+}
+
+func TestPageDoesNotCallMessageInFlightCanceled(t *testing.T) {
+	ctx := newBrowserTab(t)
+	n := appliancetest.Start(t, appliancetest.WithWebhooks)
+	mayRespond := make(chan struct{})
+	receiver := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { <-mayRespond }))
+	defer receiver.Close()
+	defer close(mayRespond)
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/messages"))
+	logInWithRole(t, ctx, n, admin.RoleOperator)
+
+	id := n.MustSubmit(jsonObject{"channel": "webhook", "to": receiver.URL, "body": "b", "client_ref": "sale"})
+	n.WaitForStatus(id, "sending")
+	cancel := func(path, button, want string) {
+		runActions(t, ctx, browsertest.Navigate(n.OpsURL+path),
+			chromedp.Click(chromedp.CSS(button)), chromedp.Click("#confirm-yes"))
+		waitForText(t, ctx, "#toast", want)
+	}
+	cancel("/messages?id="+id, "#message-cancel", "Message stopped. An attempt in flight may still arrive.")
+	cancel("/messages?account=acme&client_ref=sale", "#campaign-cancel", "The messages are stopped.")
 }
 
 func TestCampaignDoesNotHideTheTimeToSendLoginCodes(t *testing.T) {

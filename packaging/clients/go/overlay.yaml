@@ -31,6 +31,12 @@ actions:
   - description: A change can set a field to its zero value, so the fields are pointers.
     target: $.components.schemas.EndpointChanges.properties[?(@.type != 'object')]
     update: {x-go-type-skip-optional-pointer: false}
+  - description: The client reports a cancellation's status code in its result.
+    target: $.components.schemas['Message','Canceled'].properties
+    update:
+      outcome_open:
+        type: boolean
+        description: Set only by the client's methods that cancel. No further attempt starts, but one in flight may still arrive.
   - description: A missing error is nil.
     target: $.components.schemas.*.properties.error
     update: {x-go-type-skip-optional-pointer: false}

@@ -216,16 +216,15 @@ export interface paths {
         put?: never;
         /**
          * Cancel all messages with a client reference
-         * @description Cancels up to about 10,000 cancelable messages that have this `client_ref`, on all nodes. If `has_more` is true,
-         *     more messages may match, so repeat the request. Canceling a message twice is not an error. An event counts once,
-         *     however many of its deliveries are canceled.
+         * @description One request stops every pending message that has this `client_ref`, on all nodes. Later messages with the same
+         *     reference are sent as usual. Canceling a message twice is not an error.
          *
-         *     If more than 100 messages have the `client_ref`, sending stops with the first request. If no other follows for 30
-         *     seconds, Forebay cancels the rest of the messages that it had accepted before the request, and later responses do
-         *     not count them. That applies to up to 100 references of an account at a time, and ends if a node restarts or fails.
+         *     A request cancels and counts up to about 10,000 messages. If `has_more` is true, repeat it to count more. Otherwise
+         *     Forebay cancels the rest within about a minute, and later responses do not count them. An event counts once, however
+         *     many of its deliveries are canceled. The response is 409 if all matching messages have finished.
          *
-         *     A message that is being sent cannot be canceled, and is retried if the attempt fails. The response then has
-         *     `incomplete`, or is a 409 with `Retry-After`. In both cases, repeat the request.
+         *     While a cluster has no quorum, and until an upgrade from 0.9.0 is finalized, a request stops only the messages that
+         *     it counts, and its 200 has `incomplete` if any may remain.
          *
          *     An unescaped `+` is interpreted as a plus sign first, and as a space if no message matches.
          */
@@ -265,14 +264,12 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Cancel a message that is accepted, scheduled or queued
-         * @description After a 200 response, no further attempt is made to send the message. If an earlier attempt may have reached the
-         *     receiver, the message has `maybe_sent: true`; without that field, the message was not sent. Canceling the same
-         *     message again also returns 200.
+         * Cancel a pending message
+         * @description After a 200 or a 202, no further attempt starts. The response is 409 if the message has finished. After a 503, the
+         *     message may still be sent, so repeat the request.
          *
-         *     Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
-         *     response is 409. Even then, a delivery whose attempt was just starting or ending may be canceled instead of
-         *     being retried.
+         *     Canceling an event cancels its deliveries. The response is 202 if the outcome of any is open, and otherwise 200 if
+         *     any is canceled. The same goes for a message and its fallback.
          */
         post: operations["cancelMessage"];
         delete?: never;
@@ -2047,8 +2044,8 @@ export interface components {
          *     | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
          *     | `scheduled` | The message is waiting for its `send_at` time. The suppression list applies to it only then. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
          *     | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-         *     | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
-         *     | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued` or `suppressed` if WhatsApp reports a temporary failure |
+         *     | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `canceled`, `expired`, `failed` |
+         *     | `sent` | The provider accepted the message. It keeps this status if no delivery report arrives, as most emails do. | `delivered`, `read`, `undelivered`, or `queued`, `suppressed` or `canceled` if WhatsApp reports a temporary failure |
          *     | `delivered` | The message reached the recipient. | `read` |
          *     | `read` | WhatsApp reported that the recipient opened the message. | |
          *     | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
@@ -2607,7 +2604,7 @@ export interface components {
             /** @description How many of the canceled messages have `maybe_sent`. Omitted if none has. */
             maybe_sent?: number;
             has_more: boolean;
-            /** @description True if a matching message is being sent, or a node or the database did not respond. Retry the request. */
+            /** @description True if a matching message may still be pending. With the status 202, it is stopped. With 200, repeat the request. */
             incomplete?: boolean;
             /** @description The canceled messages. The list ends after 1 MiB, but `canceled` counts them all. */
             data: components["schemas"]["Message"][];
@@ -2829,7 +2826,8 @@ export interface components {
          * @description The account has reached a limit of its plan. The problem code is `rate_limited`, `burst_limited` or
          *     `too_many_concurrent`. Retry the same request after the time in `Retry-After`. The retry is then accepted,
          *     unless other clients of the account have used up the quota first. The rejected request does not count toward the
-         *     limits.
+         *     limits. A cancellation or a change to the suppression list also gets `rate_limited` while too many of the
+         *     account's earlier ones are still being applied.
          *
          *     Messages with the priority `low` are rejected earlier: they may not use the last tenth of the rate limit, of
          *     the burst limit and of each quota, and `detail` says that this tenth is reserved. Higher priorities are accepted
@@ -3477,10 +3475,26 @@ export interface operations {
         requestBody?: never;
         responses: {
             /**
-             * @description At least one matching message is canceled. The list includes messages that were canceled earlier. If the API
-             *     key lacks the `read` scope, each message contains only its required fields.
+             * @description The matching messages are canceled. **If `incomplete` is true, some may still be sent, so repeat the request.**
+             *     The list includes messages that were canceled earlier. If the API key lacks the `read` scope, each message
+             *     contains only its required fields.
              */
             200: {
+                headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Canceled"];
+                };
+            };
+            /**
+             * @description The matching messages are stopped: no further attempt starts. The outcome of some is open, because an attempt
+             *     is in flight, or the database or a node is down. `incomplete` is true, but the request need not be repeated.
+             */
+            202: {
                 headers: {
                     RateLimit: components["headers"]["RateLimit"];
                     "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
@@ -3539,8 +3553,9 @@ export interface operations {
         requestBody?: never;
         responses: {
             /**
-             * @description The canceled message. If the API key lacks the `read` scope, the message contains only its required fields
-             *     and `maybe_sent`.
+             * @description The message is canceled, by this request or an earlier one. If an earlier attempt may have reached the
+             *     receiver, the message has `maybe_sent: true`; without that field, the message was not sent. If the API key lacks
+             *     the `read` scope, the message contains only its required fields and `maybe_sent`.
              */
             200: {
                 headers: {
@@ -3551,6 +3566,26 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Message"];
+                };
+            };
+            /**
+             * @description The message is stopped, but its outcome is open: an attempt is in flight, the message is not stored yet, the
+             *     database is down, or WhatsApp may still report a temporary failure. The message becomes `canceled` unless an
+             *     attempt that has already started ends it. The request need not be repeated.
+             *
+             *     The body is the message, or only its `id` if it cannot be read now.
+             */
+            202: {
+                headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Message"] | {
+                        id: components["schemas"]["Id"];
+                    };
                 };
             };
             400: components["responses"]["Problem"];

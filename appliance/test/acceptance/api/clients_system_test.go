@@ -52,7 +52,8 @@ func TestClients(t *testing.T) {
 		"callbacks":        (*clientScenario).checkOnlyGenuineCallbackIsAccepted,
 		"cancel":           (*clientScenario).checkCancel,
 		"cancel-many":      (*clientScenario).checkCancelByReferenceFinishes,
-		"cancel-in-flight": (*clientScenario).checkCancelByReferenceOutlastsAttempt,
+		"cancel-in-flight": (*clientScenario).checkCancelMakesAttemptInFlightTheLast,
+		"cancel-open":      (*clientScenario).checkOpenOutcomeIsReportedAndNotRetried,
 		"cut-emoji":        (*clientScenario).checkTextMayEndInsideEmoji,
 		"small-proxy":      (*clientScenario).checkBatchShrinksToProxyLimit,
 		"suppressions":     (*clientScenario).checkSuppressions,
@@ -451,7 +452,7 @@ func (s *clientScenario) checkCancel() {
 	result := cancel("a b")
 	s.expect("canceled", []any{result.Canceled, result.Data[0].ID}, []any{1, second})
 	m := mustCallClient[client.Message](s, "messages.cancel", nil, first)
-	s.expect("status", m.Status, client.StatusCanceled)
+	s.expect("status", []any{m.Status, m.OutcomeOpen}, []any{client.StatusCanceled, false})
 	s.expectFailure(s.call("messages.cancel", nil, archived), "request", 409, "not_cancelable")
 
 	nothing := client.Canceled{Data: []client.Message{}}
@@ -483,7 +484,28 @@ func (s *clientScenario) checkCancelByReferenceFinishes() {
 	s.expectFailure(s.call("messages.cancel_by_reference", nil, "a"), "request", 0, "incomplete")
 }
 
-func (s *clientScenario) checkCancelByReferenceOutlastsAttempt() {
+// A request beyond the injected responses would reach the node, which knows no such messages.
+func (s *clientScenario) checkOpenOutcomeIsReportedAndNotRetried() {
+	s.inject(fixedResponse(202, `{"id":"a"}`))
+	m := mustCallClient[client.Message](s, "messages.cancel", nil, "a")
+	s.expect("result", m, client.Message{ID: "a", OutcomeOpen: true})
+
+	page := func(status int, id string, hasMore bool) http.HandlerFunc {
+		const format = `{"canceled":1,"has_more":%t,"incomplete":true,"data":[{"id":%q}]}`
+		return fixedResponse(status, fmt.Sprintf(format, hasMore, id))
+	}
+	expectOpen := func(what string, canceled int, responses ...http.HandlerFunc) {
+		s.inject(responses...)
+		result := mustCallClient[client.Canceled](s, "messages.cancel_by_reference", nil, "a")
+		s.expect(what, []any{result.Canceled, result.OutcomeOpen}, []any{canceled, true})
+	}
+	expectOpen("store down", 0, fixedResponse(202, `{"canceled":0,"has_more":false,"incomplete":true,"data":[]}`))
+	expectOpen("acknowledged late", 2, page(200, "a", false), page(202, "b", false))
+	expectOpen("more to count", 2, page(202, "a", true), page(202, "b", false))
+	expectOpen("no progress", 1, page(202, "a", true), page(202, "a", true))
+}
+
+func (s *clientScenario) checkCancelMakesAttemptInFlightTheLast() {
 	arrived, mayFail := make(chan struct{}, 100), make(chan struct{})
 	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		arrived <- struct{}{}
@@ -494,23 +516,21 @@ func (s *clientScenario) checkCancelByReferenceOutlastsAttempt() {
 	defer receiver.Close()
 	failAttempt := sync.OnceFunc(func() { close(mayFail) })
 	defer failAttempt()
-	mustCallClient[any](s, "send", nil,
-		map[string]string{"channel": "webhook", "to": receiver.URL, "body": "x", "client_ref": "a"})
+	id := mustCallClient[client.SendResult](s, "send", nil,
+		map[string]string{"channel": "webhook", "to": receiver.URL, "body": "x", "client_ref": "a"}).ID
 	appliancetest.Eventually(s.t, time.Minute, "the attempt starts",
 		func() bool { return len(arrived) > 0 })
 
-	s.settings.MaxAttempts = 1
-	result := s.call("messages.cancel_by_reference", nil, "a")
-	s.expectFailure(result, "request", 409, "being sent")
-	s.expect("temporary", result.Error.Temporary, true)
+	result := mustCallClient[client.Canceled](s, "messages.cancel_by_reference", nil, "a")
+	s.expect("by reference", []any{result.Canceled, result.OutcomeOpen}, []any{0, true})
+	m := mustCallClient[client.Message](s, "messages.cancel", nil, id)
+	s.expect("by ID", []any{m.Status, m.OutcomeOpen}, []any{client.StatusSending, true})
 
-	s.settings.MaxAttempts = 0
-	s.inject(func(w http.ResponseWriter, r *http.Request) {
-		s.forward(w, r)
-		failAttempt()
+	failAttempt()
+	appliancetest.Eventually(s.t, time.Minute, "the message is canceled", func() bool {
+		return mustCallClient[client.Message](s, "messages.get", nil, id).Status == client.StatusCanceled
 	})
-	canceled := mustCallClient[client.Canceled](s, "messages.cancel_by_reference", nil, "a")
-	s.expect("canceled", canceled.Canceled, 1)
+	s.expect("attempts", len(arrived), 1)
 }
 
 // The drivers' JSON cannot carry half an emoji, so each language has its own program.

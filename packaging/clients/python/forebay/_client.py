@@ -117,15 +117,15 @@ class Forebay:
         with self._throttle.begin_send(self._transport) as call:
             while True:
                 try:
-                    receipt, headers = call.attempt(body.get("priority"), is_single(body), post)
+                    receipt, response = call.attempt(body.get("priority"), is_single(body), post)
                     break
                 except ForebayError as error:
                     call.wait_or_raise(error)
             call.record_progress()
 
-        if "Idempotent-Replayed" in headers:
+        if "Idempotent-Replayed" in response.headers:
             receipt["replayed"] = True
-        if headers.get("Forebay-Replicas") == "1":
+        if response.headers.get("Forebay-Replicas") == "1":
             receipt["replicas"] = 1
         return receipt
 
@@ -271,8 +271,14 @@ class Messages:
         return self._transport.paginate("/v1/messages", filters)
 
     def cancel(self, id: str | uuid.UUID) -> JSONObject:
-        """Cancel a pending message. If it is too late, the error has the code "not_cancelable"."""
-        return self._transport.request("POST", f"{message_path(id)}/cancel")
+        """Stop a pending message: no further attempt starts.
+
+        The message is canceled unless the result has `outcome_open`, as when an attempt is in
+        flight. Such a result may have no other field than `id`. If the message has finished, the
+        error has the code "not_cancelable".
+        """
+        message, status = self._transport.request_with_status("POST", f"{message_path(id)}/cancel")
+        return {**message, "outcome_open": True} if status == 202 else message
 
     def count_by_reference(self, client_ref: str | uuid.UUID) -> JSONObject:
         """Count the stored messages that have the `client_ref`, by channel and status."""
@@ -280,36 +286,43 @@ class Messages:
         return self._transport.request("GET", path)
 
     def cancel_by_reference(self, client_ref: str | uuid.UUID) -> JSONObject:
-        """Cancel all pending messages that have the `client_ref`. There need not be any.
+        """Stop all pending messages that have the `client_ref`. There need not be any.
 
-        The result can include messages that were canceled earlier.
+        The result can include messages that were canceled earlier. If it has `outcome_open`,
+        further messages are stopped but not counted, and those in flight may still arrive.
         """
         path = with_query("/v1/messages/cancel", {"client_ref": client_ref})
         messages: dict[str, JSONObject] = {}
-        canceled = maybe_sent = failures = 0
+        result: JSONObject = {"canceled": 0, "has_more": False}
+        maybe_sent = failures = 0
 
         while True:
             try:
-                page = self._transport.request("POST", path)
+                page, status = self._transport.request_with_status("POST", path)
             except ForebayError as error:
-                if error.code in ("not_found", "not_cancelable") and not error.temporary:
+                if error.code in ("not_found", "not_cancelable"):
                     break
                 raise
 
             # An earlier response has counted these messages.
             repeated = [m for m in page["data"] if m["id"] in messages]
-            canceled += page["canceled"] - len(repeated)
+            result["canceled"] += page["canceled"] - len(repeated)
             maybe_sent += page.get("maybe_sent", 0) - sum("maybe_sent" in m for m in repeated)
             messages.update((m["id"], m) for m in page["data"])
 
+            # After a 202, another request is only worth making while it adds to the count.
+            has_progressed = len(repeated) < len(page["data"])
+            if status == 202 and not (page["has_more"] and has_progressed):
+                result["outcome_open"] = True
+                break
             if not page["has_more"] and not page.get("incomplete"):
                 break
-            failures = 0 if len(repeated) < len(page["data"]) else failures + 1
+            failures = 0 if has_progressed else failures + 1
             if failures:
                 text = "the cancellation is incomplete; some messages may be pending"
                 self._transport.wait_or_raise(ForebayError(text), failures)
 
-        result = {"canceled": canceled, "has_more": False, "data": [*messages.values()]}
+        result["data"] = [*messages.values()]
         return {**result, "maybe_sent": maybe_sent} if maybe_sent else result
 
 

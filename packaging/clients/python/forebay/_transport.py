@@ -159,12 +159,18 @@ class Transport:
         shared_opener()  # or each thread of a first surge would read the certificates
 
     def request(self, method: str, path: str, body: JSONObject | None = None) -> Any:
+        result, _ = self.request_with_status(method, path, body)
+        return result
+
+    def request_with_status(
+        self, method: str, path: str, body: JSONObject | None = None
+    ) -> tuple[Any, int]:
         headers, data = json_request(method, body)
         failures = 0
         while True:
             try:
-                result, _ = self.attempt(method, path, headers, data, json.loads)
-                return result
+                result, response = self.attempt(method, path, headers, data, json.loads)
+                return result, response.status
             except ForebayError as error:
                 failures += 1
                 self.wait_or_raise(error, failures)
@@ -183,8 +189,8 @@ class Transport:
         headers: dict[str, str],
         data: bytes | None,
         parse: Callable[[bytes], Any],
-    ) -> tuple[Any, http.client.HTTPMessage]:
-        """Send a request once, and return the parsed body and the headers of the response."""
+    ) -> tuple[Any, http.client.HTTPResponse]:
+        """Send a request once, and return the parsed body and the closed response."""
         headers = {**headers, **self.account_headers, "Authorization": f"Bearer {self.key}"}
         # Some firewalls block urllib's own User-Agent.
         headers["User-Agent"] = f"forebay-python/{__version__}"
@@ -197,11 +203,11 @@ class Transport:
             raise ForebayError(f"no response from {self.url}: {cause}") from cause
 
         if status == 204 and method != "POST":
-            return None, response.headers
+            return None, response
         # A body of another form comes from a proxy or another server, and is reported below.
         with contextlib.suppress(ValueError, KeyError, TypeError):
             if status // 100 == 2:
-                return parse(text), response.headers
+                return parse(text), response
             problem = json.loads(text)
             if problem["code"] and problem["status"] == status:
                 raise problem_error(problem)

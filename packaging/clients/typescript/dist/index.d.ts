@@ -52,6 +52,20 @@ export interface EventOptions extends Omit<Submission, "channel" | "type" | "pay
     timestamp?: Date | string;
 }
 export type SendResult = api.Receipt & Pick<api.BatchLine, "replayed" | "replicas">;
+/**
+ * With `outcome_open`, no further attempt starts, but one in flight may still arrive. The result
+ * may then have no other field than `id`.
+ */
+export type CancelResult = (api.Message & {
+    outcome_open?: undefined;
+}) | (Partial<api.Message> & {
+    id: string;
+    outcome_open: true;
+});
+/** With `outcome_open`, further messages are stopped but not counted, and some may still arrive. */
+export type CancelByReferenceResult = api.Canceled & {
+    outcome_open?: true;
+};
 export type Callback = api.MessageEvent | api.ReplyEvent | api.RecipientEvent | api.EndpointEvent | api.ProviderEvent | api.QuotaEvent;
 export type MessageFilter = Omit<NonNullable<api.operations["listMessages"]["parameters"]["query"]>, "accepted_after" | "accepted_before"> & {
     accepted_after?: Date | string;
@@ -102,13 +116,16 @@ export declare class Forebay {
         get: (id: string, options?: CallOptions) => Promise<api.Message>;
         /** Iterates over all matching messages, newest first. `limit` is the page size. */
         list: (filter?: MessageFilter, options?: CallOptions) => AsyncGenerator<api.Message>;
-        /** Cancels a pending message. If it is too late, the error has the code `not_cancelable`. */
-        cancel: (id: string, options?: CallOptions) => Promise<api.Message>;
         /**
-         * Cancels all pending messages that have the `client_ref`. It is not an error if there are
-         * none. The result can include messages that were canceled earlier.
+         * Stops a pending message. It is canceled unless the result has `outcome_open`. If the message
+         * has finished, the error has the code `not_cancelable`.
          */
-        cancelByReference: (clientRef: string, options?: CallOptions) => Promise<api.Canceled>;
+        cancel: (id: string, options?: CallOptions) => Promise<CancelResult>;
+        /**
+         * Stops all pending messages that have the `client_ref`. It is not an error if there are none.
+         * The result can include messages that were canceled earlier.
+         */
+        cancelByReference: (clientRef: string, options?: CallOptions) => Promise<CancelByReferenceResult>;
         /** Counts the stored messages that have the `client_ref`, by channel and status. */
         countByReference: (client_ref: string, options?: CallOptions) => Promise<api.MessageCounts>;
     };
