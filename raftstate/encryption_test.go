@@ -18,13 +18,16 @@ import (
 
 // fieldsWithoutSecrets names the plain text fields of the replicated state and of the commands.
 // These fields are stored unencrypted. CallbackURL is listed because every message stores a copy.
+// The same goes for the addresses and references in stops.
 var fieldsWithoutSecrets = strings.Fields(`
 	Account AccountPrefix Address AllowedFrom AuthorKeyIDs CallbackURL ChangedBy Channels Clear
 	ClusterID DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID
 	Endpoints EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse
 	MemberAddresses Mode Name Object Operator Period Plan PortalHeaderNames ProviderNames Providers Reason
 	Role Scope Service SettingsChangedBy TimeZone UsageRecords
-	ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username`)
+	ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username
+	stop.Campaign.ClientRef stop.Copies.KeyHash stop.Cutoff.ClientRef stop.Forget.AddressHash
+	stop.Forget.ServerID stop.Sender.PhoneNumber stop.Start.Key`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {
@@ -33,7 +36,8 @@ func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {
 	visit = func(typ reflect.Type, owner, field string) {
 		switch kind := typ.Kind(); {
 		case typ == reflect.TypeFor[string](), typ == reflect.TypeFor[[]byte](), kind == reflect.Interface:
-			if !slices.Contains(fieldsWithoutSecrets, field) {
+			if !slices.Contains(fieldsWithoutSecrets, field) &&
+				!slices.Contains(fieldsWithoutSecrets, owner+"."+field) {
 				t.Errorf("%s.%s would be stored in clear text: use secret.Text, or add it to fieldsWithoutSecrets",
 					owner, field)
 			}

@@ -213,6 +213,7 @@ func TestMetricsCountCommandsAndLeadership(t *testing.T) {
 		want := `# HELP forebay_raft_commands_total Commands that this node has applied to the replicated state.
 # TYPE forebay_raft_commands_total counter
 forebay_raft_commands_total{kind="add_operator"} 0
+forebay_raft_commands_total{kind="add_stop"} 0
 forebay_raft_commands_total{kind="breaker_force"} 0
 forebay_raft_commands_total{kind="change_endpoint"} 0
 forebay_raft_commands_total{kind="create_key"} 2
