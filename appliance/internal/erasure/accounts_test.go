@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/appliance/internal/tracking"
+	"forebay/raftstate/stop"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -82,5 +83,26 @@ func TestWALSearchOmitsOtherAccountsThatMentionTheName(t *testing.T) {
 	ids, err := eraser.listAccountIDsInWAL(t.Context(), "acme")
 	if want := []message.ID{{1}}; err != nil || !slices.Equal(ids, want) {
 		t.Errorf("got %v, %v, want %v", ids, err, want)
+	}
+}
+
+// Node 1 has reported its last ID. Node 2 has not, and is judged by the time of the first request.
+func TestRenewedCutoffCoversNoLaterMessage(t *testing.T) {
+	at := time.Now().Add(-time.Minute)
+	idAt := func(node uint16, offset time.Duration, counter uint16) message.ID {
+		return message.NewID(uint64(at.Add(offset).UnixMilli()), counter, node, message.Normal, 1)
+	}
+	original := stop.Stop{At: at, Account: "acme", Cutoff: &stop.Cutoff{LastIDs: []message.ID{idAt(1, 0, 7)}}}
+
+	renewed := renewCutoff(original, []uint16{1, 2})
+	if !renewed.At.After(at) || renewed.Account != "acme" {
+		t.Errorf("got %+v, want a later stop of the same account", renewed)
+	}
+	for id, want := range map[message.ID]bool{
+		idAt(1, 0, 7): true, idAt(1, 0, 8): false, idAt(2, -time.Millisecond, 4095): true, idAt(2, 0, 0): false,
+	} {
+		if got := renewed.IsAfter(id); got != want {
+			t.Errorf("covers %s of node %d: got %v, want %v", id, id.Node(), got, want)
+		}
 	}
 }

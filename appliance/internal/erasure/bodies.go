@@ -4,13 +4,15 @@ import (
 	"time"
 
 	"forebay/httpapi/admin"
+	"forebay/raftstate/stop"
 	"forebay/wal/message"
 )
 
 // CancelAccountMessagesResponse is the response of POST /accounts/ID/cancel.
 type CancelAccountMessagesResponse struct {
 	message.CancelCounts
-	// Warning names the nodes that did not respond, and says what they may still have.
+	// Warning says why some messages are stopped but not counted, and names the nodes that did not
+	// respond.
 	Warning string `json:"warning,omitzero"`
 }
 
@@ -36,7 +38,8 @@ type Response struct {
 	AffectedBackupTimes []time.Time `json:"backups"`
 	NextSteps           string      `json:"next_step"`
 
-	foundAny bool // whether any record was erased; unlike Erased, this includes callbacks
+	foundAny  bool            // whether any record was erased; unlike Erased, this includes callbacks
+	campaigns []stop.Campaign // see erasedBatch
 }
 
 // ExportedMessage is one line of the NDJSON response of POST /exports.

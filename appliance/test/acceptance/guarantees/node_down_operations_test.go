@@ -19,8 +19,8 @@ func submitForTomorrow(n *appliancetest.Node) string {
 		"send_at": time.Now().Add(24 * time.Hour)})
 }
 
-// The dead node leaves one message in its queue, and one in its WAL. Success must mean that both
-// are canceled, however long their takeover takes.
+// The dead node leaves one message in its queue, and one in its WAL. The request counts only
+// what the other nodes have taken over by then, and they cancel the rest later.
 func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -37,9 +37,17 @@ func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 		c.Nodes[1].WaitForStore()
 		n.WaitForStore()
 		resp, err := n.Admin.CancelAccountMessages(t.Context(), "acme")
-		if err != nil || resp.Canceled != len(ids) || !strings.Contains(resp.Warning, "[3]") {
-			t.Errorf("got %+v, %v; want %d canceled and a warning about node 3", resp, err, len(ids))
+		canceledCount := 0
+		for _, id := range ids {
+			if n.GetMessage(id).Status == "canceled" {
+				canceledCount++
+			}
 		}
+		if err != nil || canceledCount == 0 || resp.Canceled != canceledCount || !strings.Contains(resp.Warning, "[3]") {
+			t.Errorf("got %+v, %v; want %d canceled and a warning about node 3", resp, err, canceledCount)
+		}
+
+		time.Sleep(time.Minute)
 		for _, id := range ids {
 			if v := n.GetMessage(id); v.Status != "canceled" {
 				t.Errorf("%s is %s, want canceled", id, v.Status)
@@ -78,9 +86,11 @@ func TestOperationsThatNeedUnreachableNodeSayWhatTheyDid(t *testing.T) {
 		_, err := admin.Call[erasure.Response](t.Context(), operator.Client, "POST /erasures",
 			erasure.DataSubject{Account: "other"})
 		check(err, "2 messages were erased", 10*time.Second)
-		// The cancellation waits for 90 seconds, in case another node takes over the queue.
-		_, err = operator.CancelAccountMessages(t.Context(), "acme")
-		check(err, "2 messages were canceled", 100*time.Second)
+		resp, err := operator.CancelAccountMessages(t.Context(), "acme")
+		if err != nil || resp.Canceled != 2 || !strings.Contains(resp.Warning, "[3]. A node that is only cut off") {
+			t.Errorf("got %+v, %v; want 2 canceled, and a warning that node 3 may keep sending", resp, err)
+		}
+		start = time.Now()
 		check(operator.DeleteAccount(t.Context(), "acme", "cancel"), "is suspended", 10*time.Second)
 	})
 }

@@ -1,0 +1,135 @@
+package erasure
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"forebay/raftstate/stop"
+	"forebay/wal/message"
+)
+
+// listPageSize is how many entries of a suppression list a listScan reads at once.
+const listPageSize = 1000
+
+// serverID changes whenever the store may have lost commits. The embedded store has no server, and
+// can be restored only while the node is stopped.
+func (e *Eraser) serverID() string { return cmp.Or(e.cfg.Store.Health().ServerID, e.processID) }
+
+// forgetAddress removes a normalized address from all suppression lists, and then from the journal.
+func (e *Eraser) forgetAddress(ctx context.Context, address string) error {
+	// A node may be applying an earlier stop, which would put the address back after the removal.
+	serverID := e.serverID()
+	if err := e.cfg.Stops.AwaitLists(ctx); err != nil {
+		return err
+	}
+
+	accounts, err := e.cfg.Store.ListSuppressionAccounts(ctx) // including deleted ones
+	if err != nil {
+		return err
+	}
+	var removals []message.Suppression
+	for _, account := range accounts {
+		removals = append(removals, message.Suppression{Account: account, Address: address})
+	}
+	if err := e.cfg.Store.UpdateSuppressions(ctx, removals, 0); err != nil {
+		return err
+	}
+
+	hash, err := e.cfg.Stops.HashAddress(address)
+	if err != nil {
+		return err
+	}
+	forget := &stop.Forget{Address: address, AddressHash: hash, ServerID: serverID}
+	return e.record(ctx, stop.Stop{At: time.Now(), Forget: forget})
+}
+
+// listScan is one pass over all suppression lists of one server. The journal has only the hashes of
+// erased addresses, so their entries cannot be looked up.
+type listScan struct {
+	serverID string
+	forgets  map[string]*stop.Stop // the last one of each AddressHash
+	accounts []string              // those that are left
+	cursor   string                // in the list of accounts[0]
+}
+
+// removeEntriesAgain finishes a Forget. Its scan also serves the later ones in the journal, and
+// continues at the next call if ctx ends it.
+func (e *Eraser) removeEntriesAgain(ctx context.Context, s *stop.Stop) error {
+	serverID := e.serverID()
+	if s.Forget.AddressHash == "" || s.Forget.ServerID == serverID {
+		return nil
+	}
+
+	last := e.scan.forgets[s.Forget.AddressHash]
+	if e.scan.serverID != serverID || last == nil || last.Position < s.Position {
+		accounts, err := e.cfg.Store.ListSuppressionAccounts(ctx)
+		if err != nil {
+			return err
+		}
+		e.scan = listScan{serverID: serverID, accounts: accounts, forgets: map[string]*stop.Stop{}}
+		for _, other := range append([]*stop.Stop{s}, e.stopsAfter(s)...) {
+			if other.Forget != nil {
+				e.scan.forgets[other.Forget.AddressHash] = other
+			}
+		}
+	}
+
+	for len(e.scan.accounts) > 0 {
+		if err := e.scanNextPage(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (e *Eraser) scanNextPage(ctx context.Context) error {
+	account := e.scan.accounts[0]
+	entries, err := e.cfg.Store.ListSuppressions(ctx, account, e.scan.cursor, listPageSize)
+	if err != nil {
+		return err
+	}
+
+	var removals []message.Suppression
+	for _, entry := range entries {
+		hash, err := e.cfg.Stops.HashAddress(entry.Address)
+		if err != nil {
+			return err
+		}
+		removal := message.Suppression{Account: account, Address: entry.Address, Scope: entry.Scope, OnlyScope: true}
+		forget := e.scan.forgets[hash]
+		if forget != nil && entry.CreatedAt.Before(forget.At) && !e.isAddedAfter(forget, removal) {
+			removals = append(removals, removal)
+		}
+	}
+	if len(removals) > 0 {
+		if err := e.cfg.Store.UpdateSuppressions(ctx, removals, 0); err != nil {
+			return err
+		}
+	}
+
+	if len(entries) < listPageSize {
+		e.scan.accounts, e.scan.cursor = e.scan.accounts[1:], ""
+	} else {
+		e.scan.cursor = entries[len(entries)-1].Cursor()
+	}
+	return nil
+}
+
+// isAddedAfter reports whether the person has opted out again since being erased. The entry's time
+// cannot tell: it has only whole seconds, and a restored entry may keep it.
+func (e *Eraser) isAddedAfter(forget *stop.Stop, entry message.Suppression) bool {
+	addsEntry := func(c stop.ListChange) bool {
+		return c.Reason != "" && c.Account == entry.Account && c.Address == entry.Address && c.Scope == entry.Scope
+	}
+	return slices.ContainsFunc(e.stopsAfter(forget), func(s *stop.Stop) bool {
+		isOpenStop := s.Open != nil && s.Open.PhoneNumber == entry.Address && entry.Scope == message.ScopeSMS
+		return isOpenStop || slices.ContainsFunc(s.Entries, addsEntry)
+	})
+}
+
+func (e *Eraser) stopsAfter(s *stop.Stop) []*stop.Stop {
+	return e.cfg.Cluster.Stops.Committed().After(s.Position, math.MaxInt)
+}
