@@ -32,6 +32,11 @@ func (d laterDispatcher) CachedMessagesTo(recipient string) []message.Record {
 	return d.node.delivery.Dispatcher.CachedMessagesTo(recipient)
 }
 
+// laterStops stands for package stops in package forwarding, which is built first.
+type laterStops struct{ node *Appliance }
+
+func (s laterStops) AwaitLists(ctx context.Context) error { return s.node.stops.AwaitLists(ctx) }
+
 // earlyWAL is the WAL for the components that can append before the public API serves. In a new WAL,
 // their message would otherwise get the sequence number 1, which the node's previous WAL has used.
 // Verification would then also look for every number up to the one that is chosen afterward.

@@ -175,9 +175,20 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	return err
 }
 
+// insertForPeer first brings the suppression lists up to date, which the peer cannot do. The insert
+// would otherwise suppress a message by an entry that a START has lifted.
+func (s *Store) insertForPeer(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	if s.Database.Health().Up {
+		listsCtx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		_ = s.cfg.Stops.AwaitLists(listsCtx) // the check before each attempt lets no message through
+	}
+	return s.Database.Insert(ctx, batch)
+}
+
 // registerHandlers registers the handlers for operations that other nodes forward to this node.
 func (s *Store) registerHandlers() {
-	registerHandler(s, rpcInsert, s.Database.Insert)
+	registerHandler(s, rpcInsert, s.insertForPeer)
 	registerHandler(s, rpcList, s.Database.List)
 	registerHandler(s, rpcSaveDeliveryChanges,
 		func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {

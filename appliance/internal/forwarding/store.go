@@ -47,7 +47,14 @@ type Config struct {
 	Net      RPCTransport
 	Members  roster.Lister
 	Listener Listener
+	Stops    Stops
 	Seed     uint64 // seeds the choice of a forwarder; 0 means a random seed
+}
+
+// Stops is implemented by stops.Service.
+type Stops interface {
+	// AwaitLists returns nil once the suppression lists in the database have all recorded changes.
+	AwaitLists(ctx context.Context) error
 }
 
 // Listener learns of the changes that other nodes have made on this node's behalf.

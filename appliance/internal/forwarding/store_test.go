@@ -27,6 +27,8 @@ type testCluster struct {
 	storedRecords map[message.ID]message.Record
 	dropResponses bool // RPCs take effect, but their responses are lost
 	commitsFail   bool // affects only durable reads
+	// storedAtAwaitLists has the number of stored records at each call of Stops.AwaitLists.
+	storedAtAwaitLists []int
 }
 
 // testNode is a simulated node. It implements Net, and also Database, whose behavior depends on the
@@ -57,7 +59,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	var running sync.WaitGroup
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n,
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n, Stops: n,
 			Seed: testenv.Seed(t) + uint64(id)})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
@@ -81,6 +83,13 @@ func (cluster *testCluster) List() (members []roster.Member) {
 }
 
 func (n *testNode) RequestRescan() {}
+
+func (n *testNode) AwaitLists(context.Context) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.storedAtAwaitLists = append(n.storedAtAwaitLists, len(n.storedRecords))
+	return nil
+}
 
 func (n *testNode) OnStored(records []*message.Record) {
 	n.onStoredRecords = append(n.onStoredRecords, records...)
@@ -205,6 +214,21 @@ func newRecord(n uint64) message.Record {
 			To: "https://x.example/", Body: "b", TTL: time.Hour},
 		State: message.State{Status: message.Accepted}, Destination: "webhook:x.example:443/1",
 		AgeSinceAcceptance: time.Minute}
+}
+
+func TestListsFollowTheJournalBeforeForwardedInsert(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		cluster.setDatabaseLinks(linkUp, linkUp, linkDown)
+		time.Sleep(time.Second)
+
+		if _, err := cluster.nodes[3].store.Insert(t.Context(), []message.Record{newRecord(1)}); err != nil {
+			t.Fatal(err)
+		}
+		if got := cluster.storedAtAwaitLists; !slices.Equal(got, []int{0}) {
+			t.Errorf("awaited the lists with %v stored messages, want once before the insert", got)
+		}
+	})
 }
 
 // When a node loses its database connection, the insert that is in flight is aborted. The node then
