@@ -113,14 +113,14 @@ func (c *testCluster) tryCancel(target appliancetest.APITarget, id string, numbe
 }
 
 // checkCancellations checks that the receiver has taken no message that was canceled without
-// maybe_sent. The only exception is a cancellation that a failover has lost.
+// maybe_sent.
 func (h *runHistory) checkCancellations() (v violations) {
 	isCertain := func(r cancellationRecord) bool { return !r.canceledAt.IsZero() && !r.maybeSent }
 	if !slices.ContainsFunc(h.cancellations, isCertain) {
 		v.add("cancellation was not tested: no message was canceled without maybe_sent")
 	}
 	for _, r := range h.cancellations {
-		if isCertain(r) && r.arrived && !h.failovers.anyContains(r.canceledAt) {
+		if isCertain(r) && r.arrived {
 			v.add("%s arrived, but was canceled without maybe_sent at %v", r.id, r.canceledAt)
 		}
 	}

@@ -166,12 +166,12 @@ func (h *runHistory) checkDelivery() (v violations) {
 			continue
 		}
 		arrivals, status := h.deliveryTimesByID[r.id], h.rows[r.id].Status
-		// A failover to a lagging standby loses recorded outcomes and cancellations.
+		// A failover to a lagging standby loses recorded outcomes.
 		lostInFailover := h.failovers.anyOverlaps(r.sentAt, r.respondedAt.Add(2*time.Second)) ||
 			(len(arrivals) > 0 && h.failovers.anyContains(arrivals[0]))
 		switch {
 		case r.canceled:
-			if !lostInFailover && (status != "canceled" || len(arrivals) > 0) {
+			if status != "canceled" || len(arrivals) > 0 {
 				v.add("%v was canceled, but is %s and arrived %d times", r, status, len(arrivals))
 			}
 		case r.kind == kindScheduledWebhook:

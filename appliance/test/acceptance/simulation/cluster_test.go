@@ -305,9 +305,22 @@ func (c *testCluster) awaitStored() {
 	}
 }
 
+// awaitSweeps waits until the leader has finished the stops that the last fault has interrupted or
+// undone in the store.
+func (c *testCluster) awaitSweeps() {
+	const sweepTime = time.Minute
+
+	var faults periods
+	c.recorder.update(func(h *runHistory) { faults = h.faults })
+	if len(faults) > 0 {
+		time.Sleep(time.Until(faults[len(faults)-1].end.Add(sweepTime)))
+	}
+}
+
 // finishHistory adds the final state of the database to the history of the simulation run, and
 // returns that history. Call it after stopping the workload.
 func (c *testCluster) finishHistory() *runHistory {
+	c.awaitSweeps()
 	missingCount := c.countMissingMessages()
 	rows := c.readRows(c.postgres)
 	h := c.recorder.finalHistory()

@@ -24,8 +24,8 @@ const (
 
 // erasureRecord is a recipient whose erasure has succeeded.
 type erasureRecord struct {
-	name                  string // occurs in the recipient's address, and so in each callback
-	submittedAt, erasedAt time.Time
+	name     string // occurs in the recipient's address, and so in each callback
+	erasedAt time.Time
 }
 
 // receivedRequest is a webhook or callback about a recipient of the erasure client.
@@ -48,7 +48,7 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 	defer running.Wait()
 	for number := 0; sleep(ctx, erasureInterval); number++ {
 		running.Go(func() {
-			r := erasureRecord{name: fmt.Sprint(erasedNamePrefix, number, "-x"), submittedAt: time.Now()}
+			r := erasureRecord{name: fmt.Sprint(erasedNamePrefix, number, "-x")}
 			node, to := allNodes[number%len(allNodes)], url+"/"+r.name
 			target := c.target(httpClient, withinLimitAccount, node)
 			id := target.Send("",
@@ -96,15 +96,12 @@ func (c *testCluster) callAdmin(
 }
 
 // checkErasures checks that an erased recipient is in no row of the database and in no later
-// request. The only exception is an erasure that a failover may have lost.
+// request.
 func (h *runHistory) checkErasures() (v violations) {
 	if len(h.erasures) == 0 {
 		v.add("erasure was not tested: no erasure succeeded")
 	}
 	for _, r := range h.erasures {
-		if h.failovers.anyOverlaps(r.submittedAt, r.erasedAt) {
-			continue
-		}
 		for _, row := range h.rowsAboutErased {
 			if strings.Contains(row, r.name) {
 				v.add("%s is in the database after its erasure at %v: %s", r.name, r.erasedAt, row)
@@ -119,8 +116,7 @@ func (h *runHistory) checkErasures() (v violations) {
 	return v
 }
 
-// controlErasure precedes every failover of a run.
-var controlErasure = erasureRecord{name: "control", submittedAt: sim.StartTime, erasedAt: sim.StartTime}
+var controlErasure = erasureRecord{name: "control", erasedAt: sim.StartTime}
 
 func falsifyErasedRows(h *runHistory) {
 	h.erasures, h.rowsAboutErased = []erasureRecord{controlErasure}, []string{controlErasure.name}

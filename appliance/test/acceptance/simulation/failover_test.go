@@ -5,12 +5,13 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/internal/monitor"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/raftstate/failover"
 )
 
-// This file has the failovers that lose commits, and what the swarm's rules make of them.
+// This file has the failovers and restores that lose commits, and what the swarm's rules make of them.
 
 var (
 	failoverFault = fault{"fail over to a lagging standby", func(c *testCluster, _ uint16) {
@@ -36,6 +37,8 @@ var (
 		})
 		time.Sleep(failover.Target)
 	}}
+
+	restoreFault = fault{"restore the database", (*testCluster).restoreDatabase}
 )
 
 // sleepUnlessFailuresCoincide returns at once half of the time. Otherwise the lost node's follower
@@ -69,6 +72,38 @@ func (c *testCluster) failOver(beforehand func()) (oldPrimary *pgtest.Postgres) 
 	return standby
 }
 
+// restoreDatabase follows the manual with a backup that is so recent that the WALs still have every
+// message that it lacks. Nobody repeats a stop.
+func (c *testCluster) restoreDatabase(n uint16) {
+	defer c.expectOutage()()
+	start := time.Now().Add(-time.Second) // as in failOver
+	backup := c.postgres.Backup()
+	c.sleepRandomDuration(2*time.Second, 10*time.Second)
+
+	c.postgres.Stop(pgtest.StopFast)
+	c.recorder.update(func(h *runHistory) {
+		h.failovers = append(h.failovers, period{start, time.Now().Add(time.Millisecond)})
+	})
+	time.Sleep(failover.Target) // until the nodes have noticed
+	c.postgres.RestoreFrom(backup)
+
+	admin := c.Nodes[n].Admin
+	c.must("adopt the backup", admin.TakeDatabaseOwnership(c.t.Context()))
+	c.awaitStatus("the nodes use the backup", allNodes, func(s monitor.Status) bool { return s.Store.Up })
+	time.Sleep(failover.Target) // until the nodes have stored their messages again
+	c.must("release the held messages", admin.ReleasePausedMessages(c.t.Context()))
+}
+
+var threeNodesWithRestores = deployment{
+	name: "restore", nodeIDs: allNodes, faults: []fault{restoreFault}, minFaultCount: 1, nodeLoss: lostNodeFault,
+	command: "make test PKG=" + thisPackage + " RUN=TestSwarmWithRestores",
+}
+
+func TestSwarmWithRestores(t *testing.T) {
+	testenv.SkipIfShort(t)
+	newCoverage(t).runSwarms(t, threeNodesWithRestores, seedRange(1, 1))
+}
+
 var threeNodesWithFailovers = deployment{
 	name: "failover", nodeIDs: allNodes,
 	faults: []fault{failoverFault, failoverWithLostDiskFault}, minFaultCount: 1, nodeLoss: lostZoneFault,
@@ -81,11 +116,17 @@ func TestSwarmWithFailovers(t *testing.T) {
 }
 
 // rulesDespiteLostCommits names the rules that also hold for a message of which a failover may have
-// lost an outcome, a report or a cancellation. All rules hold for later messages.
+// lost an outcome or a report. All rules hold for later messages.
 var rulesDespiteLostCommits = []string{
 	"nothing is lost", "pending messages arrive", "sent is true", "send_at",
 	"nothing is sent after its TTL", "messages expire in time", "lists and lookups agree", "signatures",
 	"valid messages are accepted", "rejected messages are not sent", "accounts are separate",
+
+	"a cancellation stops attempts", "a campaign stops", "canceled has a cause",
+	"a cancellation spares later messages", "a cancellation spares other accounts",
+	"an opt-out stops attempts", "suppressed addresses get nothing", "suppressed has a cause", "STOP and START",
+	"START spares later messages", "a removal spares later messages", "STOP spares other accounts",
+	"erasure", "deletion",
 }
 
 // mayHaveLostCommits reports whether a failover may have lost something about a message that the
@@ -106,8 +147,18 @@ func (c *checker) mayHaveLostKey(id string) bool {
 	return m != nil && m.is("duplicate") && c.failovers.anyOverlaps(m.AcceptedAt, afterTheRun)
 }
 
-// mayBeLost reports whether a failover may have undone a change. Of the settings, only the
-// suppression lists are in the database.
+// mayHaveLostDeliveries reports whether a request may be for a delivery that a failover has lost. If
+// its event has been stopped, that is stored again as canceled and maybe_sent, and so without deliveries.
+func (c *checker) mayHaveLostDeliveries(r vendorRequest) bool {
+	return len(c.failovers) > 0 && r.message.route == routeEvent &&
+		slices.ContainsFunc(c.messages, func(m *storedMessage) bool {
+			return m.planned == r.message && m.isEvent() && m.is("canceled") && m.MaybeSent &&
+				c.failovers.anyOverlaps(m.AcceptedAt, afterTheRun)
+		})
+}
+
+// mayBeLost reports whether a failover may have undone a change that is no stop. Of those, only the
+// entries that a bounce, a report or a provider's response adds are in the database.
 func (c *checker) mayBeLost(s setting, p period) bool {
 	return slices.Contains(suppressionSettings, s.name) && c.failovers.anyOverlaps(p.start, p.end)
 }

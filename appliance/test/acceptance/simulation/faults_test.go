@@ -132,6 +132,7 @@ func (c *testCluster) isolate(n uint16) {
 // database and the webhook receivers keep working.
 func (c *testCluster) partitionFromPeers(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
+	defer c.recordPeriod(func(h *runHistory) *periods { return &h.peerPartitions })()
 	c.recorder.recordQuorumLost(n)
 	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(n)))
 	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(nextNode(n))))
@@ -157,6 +158,7 @@ func (c *testCluster) partitionFollowers(uint16) {
 
 func (c *testCluster) partitionFromDatabase(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
+	defer c.recordPeriod(func(h *runHistory) *periods { return &h.databasePartitions })()
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	c.awaitStatus("the node cannot reach the database", []uint16{n}, func(s monitor.Status) bool {
 		return !s.Store.Up || s.Store.ForwardsViaPeers

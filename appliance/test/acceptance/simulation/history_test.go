@@ -39,8 +39,12 @@ type runHistory struct {
 	// its WAL.
 	diskLostAt map[uint16]time.Time
 	nodeLostAt time.Time // when a node failed that never returned; zero if none did
-	// Periods during which the database committed data that a failover then lost.
+	// Periods during which the database committed data that a failover or a restore then lost.
 	failovers periods
+	// databasePartitions are the periods in which one node could reach the others, but not the database.
+	databasePartitions periods
+	// peerPartitions are the periods in which one node could reach the database, but not the others.
+	peerPartitions periods
 	// memberRemovals are the periods in which a running node was not a member of the cluster.
 	memberRemovals periods
 	// See recovery_test.go for these three fields.

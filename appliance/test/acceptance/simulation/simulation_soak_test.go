@@ -29,6 +29,7 @@ func TestSwarmWithRandomSeeds(t *testing.T) {
 
 	c.runSwarms(t, threeNodesWithRareFaults, randomSeeds(25))
 	c.runSwarms(t, threeNodesWithFailovers, randomSeeds(25))
+	c.runSwarms(t, threeNodesWithRestores, randomSeeds(10))
 	c.runSwarms(t, threeNodes, randomSeeds(50))
 	c.runSwarms(t, oneNode, randomSeeds(500))
 }

@@ -19,7 +19,7 @@ func TestClusterSimulationOfRareFaults(t *testing.T) {
 }
 
 // threeNodesWithRareFaults leaves out the faults that lose committed changes. The rules allow for
-// that only in a failover, and threeNodesWithFailovers has those.
+// that only in a failover or a restore, which have their own deployments.
 var threeNodesWithRareFaults = deployment{
 	name: "rare", nodeIDs: allNodes, nodeLoss: lostNodeFault,
 	faults:  filter(rareFaults, func(f fault) bool { return !slices.Contains(faultsOnlyForFixedWorkload, f.name) }),

@@ -122,7 +122,6 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 		},
 		"was canceled": func(h *runHistory) {
 			firstAcceptedRequest(h, kindWebhook).canceled = true
-			h.failovers = nil
 		},
 		"canceled without maybe_sent at":       falsifyCancellation,
 		"is in the database after its erasure": falsifyErasedRows,

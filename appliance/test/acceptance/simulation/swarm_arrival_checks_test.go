@@ -1,7 +1,6 @@
 package simulation
 
 import (
-	"net/http"
 	"slices"
 	"time"
 )
@@ -79,53 +78,6 @@ func (c *checker) hasCauseOfFailure(m *storedMessage) bool {
 	maxAttempts := c.swarm.plan.maxAttempts
 	counted := filter(m.Attempts, func(a attemptView) bool { return a.Outcome != "throttled" })
 	return isRejected || isInDoubt || (maxAttempts > 0 && len(counted) >= maxAttempts)
-}
-
-// checkRefusalsHaveCause requires that a message whose cancellation got 409 was not waiting.
-func (c *checker) checkRefusalsHaveCause() {
-	for _, x := range c.swarm.cancellations {
-		m := c.original(x.id)
-		if x.status != http.StatusConflict || m == nil || m.planned == nil {
-			continue
-		}
-
-		// An event can be canceled if any of its deliveries can, and a pair only if its fallback can.
-		isCancelable := c.wasWaiting(m, x.period) || slices.ContainsFunc(c.messages, func(d *storedMessage) bool {
-			return d.Event == m.ID && c.wasWaiting(d, x.period)
-		})
-		if fallback := c.byID[m.Fallback]; fallback != nil {
-			isCancelable = isCancelable && !c.mayBeHastened(fallback) && x.end.Before(m.ExpiresAt)
-		}
-		c.expectOf(m, !isCancelable, "was waiting, but could not be canceled at %s", clock(x.start))
-	}
-}
-
-// wasWaiting reports whether a message was certainly pending throughout a period, with no attempt
-// in flight.
-func (c *checker) wasWaiting(m *storedMessage, p period) bool {
-	// Another node can still send a message for a moment after it has become suppressed.
-	mayBeSuppressed := func(address string) bool { return c.mayBeSuppressed(m, address, suppressionSettings...) }
-	if c.isCluster && slices.ContainsFunc(m.planned.recipients, mayBeSuppressed) {
-		return false
-	}
-
-	// An attempt is in flight from its turn under per_second until its outcome is recorded.
-	margin := recordingDelay
-	if c.swarm.plan.rateOf(m.planned.route) > 0 {
-		margin += time.Second
-	}
-	p = period{p.start.Add(-margin), p.end.Add(margin)}
-
-	hasUnseenAttempts := !c.isCalm(period{m.AcceptedAt, p.end}) || c.hadOutage(c.queueOf(m).service, p) ||
-		slices.ContainsFunc(m.planned.recipients, isBusyAddress) || len(m.sharedRequests) > 0 ||
-		slices.ContainsFunc(c.downloadsOf[m.planned], func(r vendorRequest) bool { return r.overlaps(p) })
-
-	return !hasUnseenAttempts && slices.ContainsFunc(c.waitsOf(m), func(w wait) bool {
-		if !w.isRetry {
-			w.start = time.Time{} // it can be canceled before it is due
-		}
-		return w.start.Before(p.start) && w.end.After(p.end)
-	})
 }
 
 // checkBacklogLeaves counts the requests that the backlog's service got while it was healthy and

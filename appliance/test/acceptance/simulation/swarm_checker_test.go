@@ -20,6 +20,8 @@ const (
 	recordingDelay = 200 * time.Millisecond
 	// clockSlack covers the rounding of Forebay's timestamps to milliseconds.
 	clockSlack = 5 * time.Millisecond
+	// openStopTime is for how long after the database's return a STOP covers every account.
+	openStopTime = time.Minute
 )
 
 var afterTheRun = sim.StartTime.Add(24 * time.Hour)
@@ -32,11 +34,13 @@ type checker struct {
 	*runHistory
 	isCluster bool
 	crashes   periods // the faults other than graceful restarts
+	// databaseFaults are the faults in which some node may have been without the database.
+	databaseFaults periods
 
 	messages      []*storedMessage // without the status "duplicate"
 	byID          map[string]*storedMessage
 	submissionsOf map[*plannedMessage][]submissionAttempt
-	changesOf     map[setting][]settingChange
+	changesOf     map[setting][]indexedChange
 	requestsAt    map[service][]vendorRequest // including callbacks and downloads, in order of arrival
 	downloadsOf   map[*plannedMessage][]vendorRequest
 	endpointNames map[string]string // by ID
@@ -70,8 +74,10 @@ type storedMessage struct {
 	messageView
 	planned *plannedMessage
 	parent  *storedMessage // the event of a delivery, or the first message of a fallback
+	// submittedAt is when the message or its parent was accepted at the earliest.
+	submittedAt time.Time
 	// acknowledgedAt is when the sender first got the ID of the message or its parent. It is zero if
-	// that is unknown.
+	// that is unknown. A second ID does not count, because its original may be a later retry.
 	acknowledgedAt time.Time
 
 	// A receiver cannot tell a webhook from its resends. copies holds all of them, including this
@@ -84,19 +90,23 @@ type storedMessage struct {
 	lookups       []lookup
 	callbacks     []receivedCallback // about its status
 	cancellations []cancellation     // those that may have affected it
-	// wasCanceledLocally means that lookups lacks what canceledOnIsolatedNode excuses.
-	wasCanceledLocally bool
 }
 
 func newChecker(h *runHistory) *checker {
 	c := &checker{
 		runHistory: h, isCluster: h.swarm.nodeCount > 1, byID: map[string]*storedMessage{},
-		submissionsOf: map[*plannedMessage][]submissionAttempt{}, changesOf: map[setting][]settingChange{},
+		submissionsOf: map[*plannedMessage][]submissionAttempt{}, changesOf: map[setting][]indexedChange{},
 		requestsAt: map[service][]vendorRequest{}, downloadsOf: map[*plannedMessage][]vendorRequest{},
 		endpointNames: map[string]string{}, periodsByQueue: map[periodsKey]periods{},
 	}
 	c.crashes = slices.DeleteFunc(slices.Clone(h.faults), func(fault period) bool {
 		return h.gracefulStops.anyContains(fault.start)
+	})
+
+	withoutDatabase := slices.Concat(h.outages, h.failovers, h.databasePartitions,
+		slices.Concat(h.isolationsByNode[:]...))
+	c.databaseFaults = filter(h.faults, func(fault period) bool {
+		return withoutDatabase.anyOverlaps(fault.start, fault.end)
 	})
 
 	c.indexMessages()
@@ -206,10 +216,10 @@ func (c *checker) indexRequests() {
 
 	for _, r := range c.swarm.requests {
 		key := appearance{r.id, c.destinationOf(r)}
-		switch candidates := c.possibleSenders(r, copiesOf[key]); len(candidates) {
-		case 0:
+		switch candidates := c.possibleSenders(r, copiesOf[key]); {
+		case len(candidates) == 0:
 			c.orphans = append(c.orphans, r)
-		case 1:
+		case len(candidates) == 1 && !c.mayHaveLostDeliveries(r):
 			candidates[0].requests = append(candidates[0].requests, r)
 		default:
 			for _, m := range candidates {
@@ -259,7 +269,7 @@ func (c *checker) possibleSenders(r vendorRequest, copies []*storedMessage) []*s
 
 func (c *checker) indexObservations() {
 	acknowledge := func(id string, at time.Time) {
-		if m := c.original(id); m != nil && (m.acknowledgedAt.IsZero() || at.Before(m.acknowledgedAt)) {
+		if m := c.byID[id]; m != nil && (m.acknowledgedAt.IsZero() || at.Before(m.acknowledgedAt)) {
 			m.acknowledgedAt = at
 		}
 	}
@@ -291,30 +301,23 @@ func (c *checker) indexObservations() {
 		if m.parent != nil {
 			m.acknowledgedAt = m.parent.acknowledgedAt
 		}
+		m.submittedAt = c.earliestAcceptance(m)
 		m.cancellations = filter(c.swarm.cancellations, func(x cancellation) bool { return c.mayCancel(x, m) })
-
-		lookupCount := len(m.lookups)
-		m.lookups = slices.DeleteFunc(m.lookups, func(l lookup) bool { return c.showsLocalCancellation(m, l) })
-		m.wasCanceledLocally = len(m.lookups) < lookupCount
 	}
 }
 
-// showsLocalCancellation reports whether a lookup shows the effect of a failed cancellation, which
-// only a node without the others and without the database knew of.
-func (c *checker) showsLocalCancellation(m *storedMessage, l lookup) bool {
-	if !l.is("canceled") || m.is("canceled") {
-		return false
+// earliestAcceptance is more exact than AcceptedAt, which is rounded down.
+func (c *checker) earliestAcceptance(m *storedMessage) time.Time {
+	submissions := c.submissionsOf[m.planned.submittedAs()]
+	if len(submissions) == 0 {
+		return m.AcceptedAt
 	}
-
-	isIsolated := c.isolationsByNode[nodeOf(m.ID)].anyOverlaps
-	return isIsolated(l.start, l.end) && slices.ContainsFunc(m.cancellations, func(x cancellation) bool {
-		hasFailed := x.status/100 != 4 && !x.isComplete
-		return hasFailed && isIsolated(x.start, x.end) && !x.start.After(l.end)
-	})
+	first := slices.MinFunc(submissions, func(a, b submissionAttempt) int { return a.start.Compare(b.start) })
+	return latest(m.AcceptedAt, first.start)
 }
 
 func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
-	if x.account != m.planned.account.name || c.latestEffect(x.period).Before(m.AcceptedAt) {
+	if x.account != m.planned.account.name {
 		return false
 	}
 	if x.id != "" {
@@ -322,11 +325,27 @@ func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
 		return target != nil && (target == m || target == m.parent)
 	}
 
+	cutoff := x.end
+	if !x.isAcknowledged {
+		cutoff = c.latestEffect(x.period)
+	}
+	return x.hasReferenceOf(m) && !m.submittedAt.After(cutoff)
+}
+
+// hasReferenceOf reports whether x is for the message's reference, or for a whole account.
+func (x cancellation) hasReferenceOf(m *storedMessage) bool {
 	reference := m.planned.submittedAs().fields.ClientRef
 	if m.planned.route == routeEvent && m.isToEndpoint() && m.Event == "" {
 		reference = m.ClientRef // a delivery has none of its own, and so its resend may have none
 	}
-	return x.reference == "" || x.reference == reference
+	return x.id == "" && (x.reference == "" || x.reference == reference)
+}
+
+type indexedChange struct {
+	settingChange
+	// isStop means that the journal has acknowledged this change to a suppression list. It then applies
+	// on every node from the end of its period, and no failover loses it.
+	isStop bool
 }
 
 // indexChanges collects the changes that people have made, and those that follow from what the
@@ -334,12 +353,34 @@ func (c *checker) mayCancel(x cancellation, m *storedMessage) bool {
 func (c *checker) indexChanges() {
 	add := func(p period, s setting, value string, isCertain bool) {
 		p.end = c.latestEffect(p)
-		c.changesOf[s] = append(c.changesOf[s], settingChange{p, s, value, isCertain && !c.mayBeLost(s, p)})
+		change := settingChange{p, s, value, isCertain && !c.mayBeLost(s, p)}
+		c.changesOf[s] = append(c.changesOf[s], indexedChange{settingChange: change})
+	}
+	addStop := func(p period, s setting, value string, isCertain bool) {
+		// Without a quorum, a START or a removal is not recorded, and so an open STOP stays in force.
+		mayStayOpen := s.name == settingStop && value != on && c.mayLackQuorum(p) &&
+			slices.ContainsFunc(c.swarm.keywords(), func(k reply) bool {
+				return k.text == "STOP" && k.phoneNumber == s.address && k.start.Before(p.end) && c.mayBeOpenStop(k)
+			})
+		if isCertain = isCertain && !mayStayOpen; isCertain {
+			c.changesOf[s] = append(c.changesOf[s], indexedChange{settingChange{p, s, value, true}, true})
+		}
+
+		// A request that has failed, or that had no quorum, can still be recorded later.
+		if !isCertain || p.duration() >= time.Second || c.mayLackQuorum(p) {
+			add(p, s, value, false)
+		}
 	}
 
 	for _, change := range c.swarm.changes {
-		add(change.period, change.setting, change.value, change.isCertain)
-		if s := change.setting; s.address != "" && s.name != settingBounce && change.value == on {
+		s := change.setting
+		if s.address == "" {
+			add(change.period, s, change.value, change.isCertain)
+			continue
+		}
+
+		addStop(change.period, s, change.value, change.isCertain)
+		if s.name != settingBounce && change.value == on {
 			add(change.period, setting{settingBounce, s.owner, s.address}, "", false) // the entry may replace it
 		}
 	}
@@ -360,16 +401,23 @@ func (c *checker) indexChanges() {
 	}
 
 	for _, report := range c.swarm.reports {
-		if entry, m := c.suppressionAfter(report); m != nil {
+		switch entry, m := c.suppressionAfter(report); {
+		case m == nil:
+		case report.status == reportUnsubscribed:
+			addStop(report.period, entry, on, !c.mayBeErased(m))
+		default:
 			add(report.period, entry, on, !c.mayBeErased(m))
 		}
 	}
 
 	for _, account := range c.swarm.plan.accounts {
 		for _, k := range c.swarm.keywords() {
-			isStop := k.text == "STOP"
-			isCertain := !isStop || c.hasTexted(account, k)
-			add(k.period, setting{settingStop, account.name, k.phoneNumber}, switchValue(isStop), isCertain)
+			switch entry := (setting{settingStop, account.name, k.phoneNumber}); {
+			case k.text == "START":
+				addStop(k.period, entry, "", true)
+			case c.mayConcern(k, account):
+				addStop(k.period, entry, on, c.hasTexted(account, k))
+			}
 		}
 		for _, e := range c.swarm.erasures {
 			for _, name := range suppressionSettings {
@@ -389,6 +437,12 @@ func (c *checker) indexChanges() {
 			}
 		}
 	}
+}
+
+func (c *checker) mayLackQuorum(p period) bool {
+	return slices.ContainsFunc(allNodes, func(n uint16) bool {
+		return c.noQuorumPeriodsByNode[n].anyOverlaps(p.start, p.end)
+	})
 }
 
 // suppressionAfter returns the entry that a report adds, and its email. That is nil for any other report.
@@ -414,16 +468,36 @@ func (c *checker) hasTexted(account *accountPlan, k reply) bool {
 		return m.planned.account == account && slices.ContainsFunc(m.requests, func(r vendorRequest) bool {
 			isToPerson := r.route == routeSMS && r.recipients[0] == k.phoneNumber && r.gotResponse(responseAccepted)
 			storedAt := r.end.Add(propagationDelay)
-			return isToPerson && storedAt.Before(k.start) && c.isCalm(period{r.start, storedAt}) && c.isCalm(k.period)
+			return isToPerson && storedAt.Before(k.start) && c.isCalm(period{r.start, storedAt})
 		})
+	})
+}
+
+// mayConcern reports whether a STOP may apply to an account. It applies to any account while it is
+// open, and otherwise only if the account may have texted the person.
+func (c *checker) mayConcern(k reply, account *accountPlan) bool {
+	return c.mayBeOpenStop(k) || slices.ContainsFunc(c.swarm.submissions, func(s submissionAttempt) bool {
+		isToPerson := func(m *plannedMessage) bool {
+			return m != nil && m.route.isSMS() && m.recipients[0] == k.phoneNumber
+		}
+		m := s.message
+		return m.account == account && !s.start.After(k.end) && (isToPerson(m) || isToPerson(m.fallback))
+	})
+}
+
+// mayBeOpenStop reports whether the node that got a STOP may have been without the store, as it also is
+// while it starts, or may recently have seen the database restart or fail over.
+func (c *checker) mayBeOpenStop(k reply) bool {
+	return !c.isCalm(k.period) || slices.ContainsFunc(slices.Concat(c.outages, c.failovers), func(down period) bool {
+		return k.overlaps(period{down.end, c.latestEffect(down).Add(openStopTime)})
 	})
 }
 
 // values returns every value that a setting may have had during a period.
 func (c *checker) values(s setting, p period) (values []string) {
-	changes := append([]settingChange{{isCertain: true}}, c.changesOf[s]...)
+	changes := append([]indexedChange{{settingChange: settingChange{isCertain: true}}}, c.changesOf[s]...)
 	for _, change := range changes {
-		isReplaced := slices.ContainsFunc(changes, func(later settingChange) bool {
+		isReplaced := slices.ContainsFunc(changes, func(later indexedChange) bool {
 			return later.isCertain && later.start.After(change.end) && later.end.Before(p.start)
 		})
 		if !change.start.After(p.end) && !isReplaced && !slices.Contains(values, change.value) {
@@ -445,7 +519,7 @@ func (c *checker) mustBe(s setting, value string, p period) bool {
 
 // hasChanged reports whether somebody may have set a setting during the period, to any value.
 func (c *checker) hasChanged(s setting, p period) bool {
-	return slices.ContainsFunc(c.changesOf[s], func(change settingChange) bool { return change.overlaps(p) })
+	return slices.ContainsFunc(c.changesOf[s], func(change indexedChange) bool { return change.overlaps(p) })
 }
 
 func (c *checker) isCalm(p period) bool { return !c.faults.anyOverlaps(p.start, p.end) }
@@ -656,7 +730,8 @@ func (c *checker) describe(planned *plannedMessage) string {
 				m.ID, callback.receiver(), callback.response, callback.Data.state())
 		}
 		for _, x := range m.cancellations {
-			add(x.period, "%s may be canceled by %q: %d (complete %v)", m.ID, x.id+x.reference, x.status, x.isComplete)
+			add(x.period, "%s may be canceled by %q: %d (acknowledged %v)",
+				m.ID, x.id+x.reference, x.status, x.isAcknowledged)
 		}
 	}
 

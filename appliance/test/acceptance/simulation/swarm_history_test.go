@@ -165,8 +165,15 @@ type lookup struct {
 type cancellation struct {
 	period
 	account, id, reference string
-	status                 int
-	isComplete             bool // according to the response, nothing that matches will be sent
+	status                 int  // 0 if there was no response, and for an account
+	isAcknowledged         bool // according to the response, no further attempt starts
+}
+
+// mayBeRecorded reports whether the cancellation may be in the journal. One by reference is recorded
+// before the search that finds nothing to cancel.
+func (x cancellation) mayBeRecorded() bool {
+	hasFoundNothing := x.status == http.StatusNotFound || x.status == http.StatusConflict
+	return x.status/100 != 4 || (x.reference != "" && hasFoundNothing)
 }
 
 type resend struct {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -99,7 +100,7 @@ func planBatch(a *swarmAccount, random *rand.Rand) (messages []*plannedMessage) 
 	return messages
 }
 
-// campaignSize is enough messages with one reference for a cancellation to treat them as a campaign.
+// campaignSize is more messages than a cancellation reads at once to confirm an earlier one.
 const campaignSize = 110
 
 func planCampaign(a *swarmAccount, random *rand.Rand) (messages []*plannedMessage) {
@@ -256,7 +257,7 @@ func (a *actor) sendAndStopCampaign(messages []*plannedMessage) {
 	a.cancelByReference(messages[0].fields.ClientRef)
 }
 
-// cancelByLongUsedReference asks only once, as a client does that must not wait.
+// cancelByLongUsedReference asks only once, while the attempt is in flight.
 func (a *actor) cancelByLongUsedReference(messages []*plannedMessage) {
 	sms, finished := messages[0], messages[1:]
 	a.sendBatch(finished)
@@ -348,7 +349,12 @@ func (a *actor) tryMessageRoutes(m *plannedMessage, id string, headers ...string
 		"GET /v1/messages/%s", "POST /v1/messages/%s/cancel", "POST /v1/messages/%s/resend",
 	}), id)
 	response := a.call(route, nil, headers...)
-	a.recordIntrusion(m, route, response.succeeded() || response.status == http.StatusConflict)
+
+	// While a message cannot be read, its cancellation gets 202 with nothing but the ID.
+	var view messageView
+	isUnread := response.status == http.StatusAccepted && strings.HasSuffix(route, "/cancel") &&
+		response.decode(&view) && view.Status == ""
+	a.recordIntrusion(m, route, (response.succeeded() && !isUnread) || response.status == http.StatusConflict)
 }
 
 func (a *actor) tryOtherAccountsKey(m *plannedMessage) {
@@ -405,11 +411,50 @@ func (a *actor) cancel(m *plannedMessage) {
 	response := a.call("POST /v1/messages/"+id+"/cancel", nil)
 	a.observe(response)
 	a.recordCancellation(cancellation{
-		period: response.period, id: id, status: response.status, isComplete: response.succeeded(),
+		period: response.period, id: id, status: response.status, isAcknowledged: response.succeeded(),
 	})
 }
 
-func (a *actor) cancelByRandomReference() { a.cancelByReference(pick(a.random, references)) }
+// cancelByRandomReference may then use the reference again, as for a new login code.
+func (a *actor) cancelByRandomReference() {
+	reference := pick(a.random, references)
+	a.cancelByReference(reference)
+
+	if chance(a.random, 0.5) {
+		m := a.planFollowUp(pick(a.random, a.account.routes))
+		m.fields.ClientRef = reference
+		a.followUp(m)
+	}
+}
+
+// planFollowUp returns a message with none of the features that would delay it.
+func (a *actor) planFollowUp(r route) *plannedMessage {
+	m := a.account.planContent(a.random, r, fmt.Sprint(a.account.name, "-after-", a.random.Uint32()))
+	m.fields.Metadata = map[string]string{"text": m.text}
+	return m
+}
+
+// followUp submits a message right after a stop or its removal. The network takes no time, so only
+// a pause tells the checker which came first.
+func (a *actor) followUp(m *plannedMessage) {
+	time.Sleep(time.Microsecond)
+	a.recordPlanned([]*plannedMessage{m})
+	a.submit(m, false)
+}
+
+// followUpTo sends to an address whose entry in a suppression list may just have changed.
+func (a *actor) followUpTo(address string) {
+	r := pick(a.random, []route{routeSMS, routePrimary, routeOnce})
+	if slices.Contains(emailAddresses, address) {
+		r = routeEmail
+	} else if slices.Contains(deviceTokens, address) {
+		r = routePush
+	}
+
+	m := a.planFollowUp(r)
+	m.setRecipient(address)
+	a.followUp(m)
+}
 
 // cancelByReference repeats its request for as long as the responses ask for that.
 func (a *actor) cancelByReference(reference string) {
@@ -429,20 +474,19 @@ func (a *actor) requestCancellation(reference string) (mustRepeat bool) {
 		HasMore    bool `json:"has_more"`
 		Incomplete bool `json:"incomplete"`
 	}
-	isComplete := response.decode(&result) && !result.HasMore && !result.Incomplete
+	isAcknowledged := response.decode(&result) && (response.status == http.StatusAccepted || !result.Incomplete)
 	a.recordCancellation(cancellation{
-		period: response.period, reference: reference, status: response.status, isComplete: isComplete,
+		period: response.period, reference: reference, status: response.status, isAcknowledged: isAcknowledged,
 	})
-	return !isComplete && !response.isRefusal()
+	return result.HasMore || (!isAcknowledged && !response.isRefusal())
 }
 
 func (a *actor) cancelEverything() {
 	start := time.Now()
-	var result struct {
-		Warning string `json:"warning"`
-	}
-	err := a.callAdmin(a.pickNode(), "POST /accounts/"+a.account.name+"/cancel", nil, &result)
-	a.recordCancellation(cancellation{period: since(start), isComplete: err == nil && result.Warning == ""})
+	err := a.callAdmin(a.pickNode(), "POST /accounts/"+a.account.name+"/cancel", nil, nil)
+	a.recordCancellation(cancellation{period: since(start), isAcknowledged: err == nil})
+
+	a.followUp(a.planFollowUp(pick(a.random, a.account.routes)))
 }
 
 func (a *actor) newIdempotencyKey() string { return fmt.Sprint(a.random.Uint64()) }
@@ -668,6 +712,7 @@ func (a *actor) suppress(m *plannedMessage) {
 		response := a.insist("PUT "+path, map[string]settingName{"reason": reason})
 		a.recordChange(response, setting{reason, a.account.name, address}, on)
 		if chance(a.random, 0.3) {
+			a.followUpTo(address)
 			return
 		}
 
@@ -676,16 +721,20 @@ func (a *actor) suppress(m *plannedMessage) {
 		for _, name := range suppressionSettings {
 			a.recordChange(response, setting{name, a.account.name, address}, "")
 		}
+		if chance(a.random, 0.5) {
+			a.followUpTo(address)
+		}
 	})
 }
 
-// textStop lets a recipient text STOP and START in turn. After a second STOP, the vendor repeats
-// the START, as if it had missed the acknowledgment.
+// textStop lets a recipient text STOP and START in turn, and an account send an SMS after each. After
+// a second STOP, the vendor repeats the START, as if it had missed the acknowledgment.
 func (a *actor) textStop() {
-	phoneNumber := pick(a.random, phoneNumbers)
+	phoneNumber, texter := pick(a.random, phoneNumbers), a.account
 	a.record(func(h *swarmHistory) {
 		if texts := filter(h.requests, func(r vendorRequest) bool { return r.route == routeSMS }); len(texts) > 0 {
-			phoneNumber = pick(a.random, texts).recipients[0]
+			text := pick(a.random, texts)
+			phoneNumber, texter = text.recipients[0], a.accounts[slices.Index(a.plan.accounts, text.account)]
 		}
 	})
 
@@ -694,6 +743,12 @@ func (a *actor) textStop() {
 		for _, word := range []string{"STOP", "START", "STOP"}[:1+a.random.IntN(3)] {
 			a.pause(4 * time.Second)
 			r := a.reply(reply{phoneNumber: phoneNumber, text: word})
+
+			sender := texter
+			if word == "STOP" && chance(a.random, 0.5) {
+				sender = pick(a.random, a.accounts)
+			}
+			a.newActor(sender, a.random).followUpTo(phoneNumber)
 
 			if word == "START" {
 				lastStart = r

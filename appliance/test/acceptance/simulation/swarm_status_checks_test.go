@@ -22,7 +22,7 @@ func (c *checker) checkNothingIsLost() {
 		}
 	}
 	for _, r := range c.orphans {
-		holds := c.mayBeErased(r.message) || c.excuse(commitsLost, c.mayHaveLostKey(r.id))
+		holds := c.mayBeErased(r.message) || c.excuse(commitsLost, c.mayHaveLostKey(r.id) || c.mayHaveLostDeliveries(r))
 		c.expect(holds, r.message, "%s was sent, but is in no list", r.id)
 	}
 
@@ -151,8 +151,6 @@ func (c *checker) checkMaybeSentHasCause() {
 
 func (c *checker) checkFinal() {
 	for _, m := range c.messages {
-		c.excuse(canceledOnIsolatedNode, m.wasCanceledLocally)
-
 		for _, state := range m.states() {
 			if !state.Final || state.end.IsZero() {
 				continue
@@ -168,10 +166,14 @@ func (c *checker) checkFinal() {
 			later := c.requestsAfter(m, state.end)
 			holds = len(later) == 0 ||
 				c.excuse(suppressedInFlight, state.is("suppressed")) ||
-				c.excuse(reportMissedInOutage, c.isCluster && len(m.reports) > 0 && !c.isCalm(later[0].period))
+				c.excuse(reportMissedInOutage, c.mayHaveMissedReport(m, later[0]))
 			c.expectOf(m, holds, "was sent after it was final at %s", clock(state.end))
 		}
 	}
+}
+
+func (c *checker) mayHaveMissedReport(m *storedMessage, retry vendorRequest) bool {
+	return c.isCluster && len(m.reports) > 0 && !c.isCalm(retry.period)
 }
 
 // mayRecordOutcomeLate reports whether another node may have given a message the state while the node

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"time"
-
-	"forebay/raftstate/failover"
 )
 
 // This file finds when messages and callbacks have waited, and what the manual accepts as a reason.
@@ -256,12 +254,24 @@ func (c *checker) endAtNewURL(w wait, backoff period) period {
 	return backoff
 }
 
+// stoppedPeriods returns when a cancellation may have kept the message from its next attempt. It can
+// expire before it becomes canceled.
+func (w wait) stoppedPeriods() (stopped periods) {
+	if w.stored == nil || len(w.earlier) < len(w.stored.requests) {
+		return nil
+	}
+	for _, x := range filter(w.stored.cancellations, cancellation.mayBeRecorded) {
+		stopped = append(stopped, period{x.start, afterTheRun})
+	}
+	return stopped
+}
+
 // reasonsFor returns the periods in which the wait has a reason.
 func (c *checker) reasonsFor(w wait) periods {
 	q := w.queue
 	q.isRetry = q.isRetry || len(filter(c.ownDelays(w), w.overlaps)) > 0
 
-	reasons := slices.Concat(c.ownDelays(w), c.obstaclesOf(q), c.busyPeriodsOf(q))
+	reasons := slices.Concat(c.ownDelays(w), c.obstaclesOf(q), c.busyPeriodsOf(q), w.stoppedPeriods())
 	if w.stored != nil && w.about.hasFile() {
 		reasons = append(reasons, c.busyPeriodsOf(queue{route: routeURL, service: fileServer, account: q.account})...)
 	}
@@ -304,7 +314,7 @@ func (c *checker) obstaclesOf(q queue) periods {
 			obstacles = append(obstacles, fault.extendedBy(maxRecoveryTime))
 		}
 		obstacles = append(obstacles, c.periodsOn(setting{name: settingSuspended, owner: q.account.name})...)
-		return slices.Concat(obstacles, c.campaignPausesOf(q), c.throttledPeriodsOf(q), c.retryPausesOf(q))
+		return slices.Concat(obstacles, c.throttledPeriodsOf(q), c.retryPausesOf(q))
 	})
 }
 
@@ -324,25 +334,6 @@ func (c *checker) periodsOn(s setting) (result periods) {
 		result = append(result, period{change.start, end.Add(propagationDelay)})
 	}
 	return result
-}
-
-// campaignPausesOf returns when the cancellation of over 100 pending messages may have been under way.
-func (c *checker) campaignPausesOf(q queue) (pauses periods) {
-	const maxPause = 30 * time.Second
-
-	for _, x := range c.swarm.cancellations {
-		if x.account != q.account.name || !isCampaignReference(x.reference) {
-			continue
-		}
-
-		// A failover brings canceled messages back into the pause. They may take a second pass.
-		if pause := x.extendedBy(maxPause); c.failovers.anyOverlaps(pause.start, pause.end) {
-			pauses = append(pauses, period{x.start, c.latestEffect(pause).Add(failover.Target)})
-		} else if !x.isComplete {
-			pauses = append(pauses, pause)
-		}
-	}
-	return pauses
 }
 
 // throttledPeriodsOf returns when 429 responses may have slowed a queue down.

@@ -258,6 +258,7 @@ func (s *swarm) run(duration time.Duration, faults []fault, nodeLoss fault) *run
 	for _, account := range s.accounts {
 		s.newActor(account, c.random).recoverAllEndpoints()
 	}
+	c.awaitSweeps()
 	s.awaitSettled()
 
 	for _, account := range s.accounts {

@@ -152,7 +152,7 @@ func (c *testCluster) submit(
 	r.id, r.unreplicated = response.ID, response.Unreplicated
 	if cl.kind == kindScheduledWebhook && r.accepted() {
 		time.Sleep(cancelDelay)
-		r.canceled = targetForNode(nextNode(node)).Send("/"+r.id+"/cancel", nil, nil).StatusCode == http.StatusOK
+		r.canceled = targetForNode(nextNode(node)).Send("/"+r.id+"/cancel", nil, nil).StatusCode/100 == 2
 	}
 	c.recorder.update(func(h *runHistory) { h.requests = append(h.requests, r) })
 }
