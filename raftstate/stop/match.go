@@ -31,7 +31,8 @@ func (j *Journal) Match(r *message.Record) (m Match) {
 		return m
 	}
 
-	m.Cancellation = cmp.Or(j.erased.match(r), j.matchCutoff(r, true), j.canceled.match(r), j.matchCutoff(r, false))
+	m.Cancellation = cmp.Or(j.erased.match(r), j.matchErasedSubject(r), j.matchCutoff(r, true),
+		j.canceled.match(r), j.matchCutoff(r, false))
 
 	switch {
 	case !r.Channel.UsesSuppressionList() || (j.byList[r.Account] == nil && j.byList[""] == nil):
@@ -69,6 +70,19 @@ func (x *idIndexes) match(r *message.Record) *Stop {
 		}
 	}
 	return nil
+}
+
+// matchErasedSubject returns the erasure of the message that a callback is about. A failover can bring
+// that message back, and each change of its status then makes a callback that no stop names.
+func (j *Journal) matchErasedSubject(r *message.Record) *Stop {
+	if !r.IsCallback || len(j.erased.byID) == 0 {
+		return nil
+	}
+	id, err := message.ParseID(r.ClientRef)
+	if err != nil {
+		return nil
+	}
+	return cmp.Or(j.erased.byID.last(idKey{r.Account, id}), j.erased.byID.last(idKey{"", id}))
 }
 
 func (x *idIndexes) matchCopy(account string, r *message.Record) *Stop {

@@ -67,6 +67,25 @@ func TestCancellationCoversOnlyItsMessages(t *testing.T) {
 	}
 }
 
+func TestOnlyErasureCoversLaterCallbacksOfItsMessage(t *testing.T) {
+	erased, canceled := idAt(1, 1), idAt(2, 1)
+	d := newDriver(erasing(cancel("", erased)), cancel("a", canceled))
+	asCallback := func(r *message.Record) { r.IsCallback = true }
+
+	for name, c := range map[string]struct {
+		record    *message.Record
+		isCovered bool
+	}{
+		"callback of the erased message":   {sms("a", idAt(9, 2), withRef(erased.String()), asCallback), true},
+		"callback of the canceled message": {sms("a", idAt(9, 2), withRef(canceled.String()), asCallback), false},
+		"message with such a reference":    {sms("a", idAt(9, 2), withRef(erased.String())), false},
+	} {
+		if got := d.Match(c.record).Cancellation != nil; got != c.isCovered {
+			t.Errorf("%s: got covered = %v, want %v", name, got, c.isCovered)
+		}
+	}
+}
+
 func TestErasureWinsThenIDThenNewestCutoff(t *testing.T) {
 	id := idAt(1, 1)
 	sale, all, byID := cutoff("a", "sale", 5), cutoff("a", "", 5), cancel("a", id)
