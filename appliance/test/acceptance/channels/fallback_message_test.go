@@ -282,7 +282,7 @@ func TestPairInTheWALCanBeCanceledAndErased(t *testing.T) {
 		}
 		forceInserts("open")
 		canceledID, erasedID := n.MustSubmit(pairSubmission(0, 60)), n.MustSubmit(pairSubmission(1, 60))
-		if status, text := n.Request("POST", "/v1/messages/"+canceledID+"/cancel", ""); status != 200 {
+		if status, text := n.Request("POST", "/v1/messages/"+canceledID+"/cancel", ""); status != 202 {
 			t.Errorf("cancel: got %d %s", status, text)
 		}
 		time.AfterFunc(5*time.Second, func() { forceInserts("close") })
