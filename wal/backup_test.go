@@ -17,7 +17,7 @@ import (
 
 // backupUnderLoad creates a WAL with n messages (n > 300) and backs it up during concurrent
 // appends. It returns the backup, the messages that the backup must contain, and the ID of the only
-// message whose state was changed with UpdateState.
+// message that has a state.
 func backupUnderLoad(t *testing.T, n int) (backup []byte, messagesBeforeBackup expectedMessages, updatedID message.ID) {
 	t.Helper()
 	l := mustOpen(t, testConfig(t))
@@ -37,7 +37,7 @@ func backupUnderLoad(t *testing.T, n int) (backup []byte, messagesBeforeBackup e
 		t.Fatal(err)
 	}
 	updatedID = got[100].ID
-	if err := l.UpdateState(t.Context(), updatedID, []byte("state")); err != nil {
+	if err := l.putState(t.Context(), updatedID, []byte("state")); err != nil {
 		t.Fatal(err)
 	}
 	for _, e := range got[:100] {

@@ -28,7 +28,7 @@ const (
 	eventAppendSucceeded   = 'a' // Append succeeded; carries the message's number and ID
 	eventBeforeWALComplete = 'c' // the child process is about to call Complete; carries the message ID
 	eventCompleteSucceeded = 'd' // Complete succeeded; carries the ID
-	// eventStateUpdated means that UpdateState succeeded. The event carries the message ID. The
+	// eventStateUpdated means that putState succeeded. The event carries the message ID. The
 	// child also uses that ID as the content of the message's new state.
 	eventStateUpdated = 'm'
 	eventChildReady   = 'r'
@@ -110,7 +110,7 @@ func runChildProcessConsumer(l *Log, out eventWriter) {
 		keepInFlight := got[:rnd.IntN(len(got)+1)]
 		if len(keepInFlight) > 0 && rnd.IntN(4) == 0 {
 			id := keepInFlight[0].ID
-			if l.UpdateState(backgroundCtx(), id, id[:]) != nil {
+			if l.putState(backgroundCtx(), id, id[:]) != nil {
 				return
 			}
 			out.reportEvent(eventStateUpdated, 0, id)

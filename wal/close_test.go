@@ -72,7 +72,7 @@ func TestCloseDuringConcurrentCallsOfAllMethods(t *testing.T) {
 			got, err := nextBatch()
 			return errors.Join(err, l.Complete(ctx, got))
 		})
-		callRepeatedly("update state", func(int) error { return l.UpdateState(ctx, firstReceipt.ID, []byte("state")) })
+		callRepeatedly("put state", func(int) error { return l.putState(ctx, firstReceipt.ID, []byte("state")) })
 		callRepeatedly("lookup", func(int) error { _, err := l.LookupMessage(firstReceipt.ID); return err })
 		callRepeatedly("backup", func(int) error { return l.Backup(ctx, io.Discard) })
 		callRepeatedly("self-check", func(int) error { return l.CheckWriterAlive(ctx) })
@@ -119,8 +119,8 @@ func TestClosedWALReturnsErrClosed(t *testing.T) {
 		for name, err := range map[string]error{
 			"append": appendErr, "keyed append": keyedAppendErr, "next": nextBatchErr, "lookup": lookupErr,
 			"batch":    l.AppendBatch(ctx, []*message.Message{testMessage(0)}, make([]message.Receipt, 1)),
-			"complete": l.Complete(ctx, got), "update state": l.UpdateState(ctx, r.ID, nil),
-			"backup": l.Backup(ctx, io.Discard),
+			"complete": l.Complete(ctx, got),
+			"backup":   l.Backup(ctx, io.Discard),
 		} {
 			if !errors.Is(err, message.ErrClosed) {
 				t.Errorf("%s: %v", name, err)
@@ -264,9 +264,6 @@ func TestBatchSpanningTransactionsKeepsOrder(t *testing.T) {
 		}
 		if err := l.Complete(t.Context(), got[:10]); err != nil { // Complete is idempotent
 			t.Fatal(err)
-		}
-		if err := l.UpdateState(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
-			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
 		if l.writer.completions.completedMessageCount != 1000 || l.contentSummary.totalBlockBytes() != 0 ||
 			l.QueuedCount() != 0 {

@@ -117,9 +117,6 @@ func MaxRecordSize(memTableSize int64) int {
 	return maxValueSize - recordHeaderSize - 2*seqsPerChunk/8 - 4096
 }
 
-// MaxMessageStateSize is the size in bytes of the largest encoded state that UpdateState accepts.
-const MaxMessageStateSize = 4 << 10
-
 // badgerOptions configures Badger to use little memory. It also keeps all values in the LSM tree,
 // because Badger's value log does not report errors.
 func badgerOptions(dir string, memTableSize int64) badger.Options {

@@ -18,8 +18,8 @@ import (
 // Log.SetStoreChangeCounter.
 type contentSummary struct {
 	completions *drainedSeqSet
-	// writtenMessageStateCount is the number of message states that UpdateState has written to the
-	// WAL. While the count is 0, reads skip the lookup of those states.
+	// writtenMessageStateCount is the number of message states in the WAL. While the count is 0,
+	// reads skip the lookup of those states.
 	writtenMessageStateCount atomic.Int64
 	storeChangeCounter       atomic.Uint64 // the last value passed to Log.SetStoreChangeCounter
 

@@ -141,7 +141,7 @@ func newCrashedWALDir(
 		t.Fatal(err)
 	}
 	for _, e := range inFlightEntries[300:310] {
-		if err := l.UpdateState(t.Context(), e.ID, []byte("state")); err != nil {
+		if err := l.putState(t.Context(), e.ID, []byte("state")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -336,7 +336,7 @@ func TestCorruptionWhileOpenFailsWALAndLosesNoOtherData(t *testing.T) {
 				l := mustOpen(t, cfg)
 				id := mustAppend(t, l, messageWithIdempotencyKey(1)).ID
 				for _, state := range []string{"older state", "newer state"} {
-					if err := l.UpdateState(t.Context(), id, []byte(state)); err != nil {
+					if err := l.putState(t.Context(), id, []byte(state)); err != nil {
 						t.Fatal(err)
 					}
 					mustClose(t, l) // writes a table

@@ -15,7 +15,7 @@
 //
 //	a BUCKET PRIORITY ID   a block: messages of one priority from one commit (block.go)
 //	r ID                   marks a replica of another node's block as retained (retained.go)
-//	s ID                   a message's state, if UpdateState was called
+//	s ID                   a message's state, if it was canceled in a WAL before format version 5
 //	k ACCOUNT 0 KEY        an idempotency key: message ID, fingerprint and expiry
 //	xhead                  the checkpoint: last sequence number and ID, number of complete
 //	                       messages, clock reading and store position
@@ -35,7 +35,7 @@
 // # Group commit
 //
 // A single writer goroutine owns all database writes, the sequence numbers and the completion set.
-// It takes the queued requests (appends, completions, state updates), writes them in one Badger
+// It takes the queued requests (appends, completions, replicas), writes them in one Badger
 // transaction with one sync, and then wakes their callers. Related changes share a transaction, so
 // a crash leaves both or neither: a message and its idempotency key, or a block's last completion
 // and its deletion. The crash cases are:
@@ -77,7 +77,7 @@
 //
 //	log.go          Log; Open, Close and the failed state
 //	config.go       Config, Limits and the Badger options
-//	operations.go   write operations: Append, Submit, Complete, UpdateState
+//	operations.go   write operations: Append, Submit, Complete
 //	queue.go        requestQueue: batches requests for the writer
 //	idempotency.go  idempotency key reservations and lookups
 //	writer.go       writer: the goroutine that commits

@@ -132,7 +132,7 @@ func runMixedWorkload(l *Log) (map[message.ID]bool, error) {
 		if err := l.Complete(backgroundCtx(), got[:1]); err != nil {
 			return ackedIDs, err
 		}
-		if err := l.UpdateState(backgroundCtx(), got[1].ID, []byte("state")); err != nil {
+		if err := l.putState(backgroundCtx(), got[1].ID, []byte("state")); err != nil {
 			return ackedIDs, err
 		}
 	}

@@ -55,7 +55,7 @@ func describeDatabase(t *testing.T, g *golden.File) {
 	check(err)
 	m.IdempotencyKey, m.Fingerprint = "key", message.Fingerprint{1}
 	id := mustAppend(t, l, &m).ID
-	check(l.UpdateState(t.Context(), id, []byte("state")))
+	check(l.putState(t.Context(), id, []byte("state")))
 	check(l.Complete(t.Context(), drained))
 
 	maskRandomID := func(b []byte) []byte { return bytes.ReplaceAll(b, id[:], []byte("<ID>")) }

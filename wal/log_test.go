@@ -118,11 +118,6 @@ func TestDataOfNewerFormatIsRefusedUntilFinalized(t *testing.T) {
 	if !errors.Is(err, compat.ErrNotFinalized) || isTemporaryAppendError(err) {
 		t.Errorf("append: got %v, want an error that does not halt an ordered batch", err)
 	}
-	state := message.State{Status: message.Canceled}
-	err = l.UpdateState(t.Context(), message.ID{}, state.AppendEncoded(nil))
-	if !errors.Is(err, compat.ErrNotFinalized) {
-		t.Errorf("update state: %v", err)
-	}
 	if err := cfg.Format.Raise("the test", compat.V1); err != nil {
 		t.Fatal(err)
 	}

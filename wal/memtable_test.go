@@ -33,8 +33,8 @@ func TestMemTableShrinksOnlyWhenSafe(t *testing.T) {
 			if len(e) != 1 || e[0].ID != id {
 				t.Fatalf("%s: %d messages, want %s", name, len(e), id)
 			}
-			if err := l.UpdateState(backgroundCtx(), id, []byte("state")); err != nil {
-				t.Errorf("%s: UpdateState: %v", name, err)
+			if err := l.putState(backgroundCtx(), id, []byte("state")); err != nil {
+				t.Errorf("%s: putState: %v", name, err)
 			}
 			if err := l.Complete(backgroundCtx(), e); err != nil {
 				t.Errorf("%s: Complete: %v", name, err)

@@ -32,7 +32,7 @@ type model struct {
 	inFlight            map[message.ID]message.Entry
 	completedIDs        []message.ID
 	expectedMessages    expectedMessages
-	stateByID           map[message.ID]string // as set by UpdateState
+	stateByID           map[message.ID]string // as set by PutState
 	acceptedAt          map[message.ID]time.Time
 	idByIdempotencyKey  map[string]message.ID
 	crashCount          int
@@ -270,21 +270,15 @@ func (m *model) Complete(t *rapid.T) {
 	}
 }
 
-// UpdateState sets the state of a random message. The message may be queued in memory, queued only
-// on disk, in flight, or already passed to Complete.
-func (m *model) UpdateState(t *rapid.T) {
-	if len(m.completedIDs) > 0 && rapid.IntRange(0, 9).Draw(t, "complete") == 0 {
-		if err := m.log.UpdateState(backgroundCtx(), rapid.SampledFrom(m.completedIDs).Draw(t, "done"),
-			nil); !errors.Is(err, message.ErrNotFound) {
-			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
-		}
-	}
+// PutState sets the state of a random message. The message may be queued in memory, queued only on
+// disk, or in flight.
+func (m *model) PutState(t *rapid.T) {
 	if len(m.expectedMessages) == 0 {
 		t.Skip("the WAL is empty")
 	}
 	id := rapid.SampledFrom(slices.SortedFunc(maps.Keys(m.expectedMessages), message.ID.Compare)).Draw(t, "id")
 	m.stateByID[id] = rapid.StringN(0, 50, -1).Draw(t, "state")
-	if err := m.log.UpdateState(backgroundCtx(), id, []byte(m.stateByID[id])); err != nil {
+	if err := m.log.putState(backgroundCtx(), id, []byte(m.stateByID[id])); err != nil {
 		t.Fatalf("update state of %s: %v", id, err)
 	}
 }
@@ -389,7 +383,7 @@ func TestProperty08_RandomOperationsAndCrashesLoseNoMessage(t *testing.T) {
 			defer func() { _ = m.log.Close() }()
 			r.Repeat(map[string]func(*rapid.T){
 				"append": m.Append, "batch": m.AppendBatch, "replay": m.ReuseIdempotencyKey, "next": m.NextBatch,
-				"complete": m.Complete, "update state": m.UpdateState, "reopen": m.Reopen, "crash": m.Crash,
+				"complete": m.Complete, "put state": m.PutState, "reopen": m.Reopen, "crash": m.Crash,
 				"express": m.NextExpressBatch, "sleep": m.Sleep, "": m.Check,
 			})
 			m.drainThenCheckAndClose(r)

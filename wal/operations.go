@@ -14,7 +14,6 @@ type opKind uint8
 const (
 	opAppend          opKind = iota + 1 // writes a message, and its idempotency key if it has one
 	opMarkDrained                       // marks a message as drained to the store
-	opUpdateState                       // writes a message's state
 	opAdvanceSequence                   // skips sequence numbers and IDs; see AdvanceSequenceTo
 	// Writes filler bytes to force a memtable flush; see fillMemtable.
 	opPadMemtable
@@ -242,31 +241,6 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 		return nil
 	}
 	return l.queue.commitOps(ctx, l.prefetch.completionOps(entries)...)
-}
-
-// UpdateState stores a new encoded state for a message, for example to cancel the message.
-// NextBatch and LookupMessage then return that state along with the message.
-//
-// The error is ErrNotFound if the message is unknown or has already been drained to the store. It
-// is ErrWALFull if the WAL is full, and ErrTooLarge if the state exceeds MaxMessageStateSize.
-func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) error {
-	if len(state) > MaxMessageStateSize {
-		size := len(state)
-		return fmt.Errorf("%w: message %s has a state of %d bytes", message.ErrTooLarge, id, size)
-	}
-	if l.IsFull() {
-		return message.ErrWALFull
-	}
-	decoded, _ := message.DecodeState(state) // an invalid state is reported when it is read
-	if err := l.cfg.Format.CheckFields(&decoded); err != nil {
-		return err
-	}
-	e, err := l.LookupMessage(id)
-	if err != nil {
-		return err
-	}
-	updateOp := op{kind: opUpdateState, id: id, seq: e.Seq, priority: id.Priority(), payload: state}
-	return l.queue.commitOps(ctx, updateOp)
 }
 
 // CheckWriterAlive is a liveness check for the watchdog. It makes the writer commit and sync a

@@ -376,16 +376,8 @@ func TestRecordAndStateSizeLimits(t *testing.T) {
 			if _, err := l.Append(t.Context(), m); !errors.Is(err, message.ErrTooLarge) {
 				t.Fatalf("a message above the limit: %v", err)
 			}
-			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxMessageStateSize+1)); !errors.Is(err,
-				message.ErrTooLarge) {
-				t.Fatalf("a state above the limit: %v", err)
-			}
-			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxMessageStateSize)); err != nil {
-				t.Fatalf("record and state at their limits: %v", err)
-			}
-			if e, err := l.LookupMessage(r.ID); err != nil || len(e.EncodedState) != MaxMessageStateSize ||
-				len(e.Payload) < len(m.Body)-2000 {
-				t.Fatal(len(e.EncodedState), len(e.Payload), err)
+			if e, err := l.LookupMessage(r.ID); err != nil || len(e.Payload) < len(m.Body)-2000 {
+				t.Fatal(len(e.Payload), err)
 			}
 			mustClose(t, l)
 		}

@@ -34,7 +34,7 @@ func TestFindByPayloadSkipsDrainedMessages(t *testing.T) {
 			t.Fatalf("NextBatch returned %d messages, want 40: %v", len(inFlight), err)
 		}
 		if err := errors.Join(l.Complete(backgroundCtx(), inFlight[:10]),
-			l.UpdateState(backgroundCtx(), inFlight[10].ID, []byte("state"))); err != nil {
+			l.putState(backgroundCtx(), inFlight[10].ID, []byte("state"))); err != nil {
 			t.Fatal(err)
 		}
 		want = slices.DeleteFunc(want, func(id message.ID) bool {

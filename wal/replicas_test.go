@@ -85,10 +85,13 @@ func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 		ownReceipt := mustAppend(t, c.follower, testMessage(0))
 		ownerEntries := dequeueAll(t, c.owner)
 		canceledID := ownerEntries[3].ID
-		if err := c.owner.UpdateState(t.Context(), canceledID, []byte("canceled")); err != nil {
+		c.replicate()
+		key := messageStateKey(canceledID)
+		change := appendReplicatedWrite(nil, key, encodeValue(key, []byte("canceled")))
+		err := c.follower.ApplyReplicaChanges(t.Context(), canceledID.Node(), 0, change)
+		if err != nil {
 			t.Fatal(err)
 		}
-		c.replicate()
 		checkReplicaCount := func(want int) {
 			t.Helper()
 			replicas := c.replicas()

@@ -200,8 +200,6 @@ func (w *writer) tryAddOp(b *batch, o *op) bool {
 		w.applyAppend(b, o)
 	case opMarkDrained:
 		w.applyMarkDrained(b, o)
-	case opUpdateState:
-		w.applyUpdateState(b, o)
 	case opAdvanceSequence:
 		w.applyAdvanceSeq(b, o)
 	case opPadMemtable: // the short TTL lets a compaction drop the padding; see fillMemtable
@@ -312,7 +310,7 @@ func (w *writer) deleteOrRetainBlock(b *batch, blk *block) {
 	w.contentSummary.blockBytes.Add(-int64(blk.storedBytes))
 }
 
-// deleteState deletes the state that UpdateState stored for a message, if there is one.
+// deleteState deletes a message's state, if it has one.
 func (w *writer) deleteState(b *batch, id message.ID) {
 	if w.contentSummary.writtenMessageStateCount.Load() == 0 {
 		return
@@ -320,25 +318,6 @@ func (w *writer) deleteState(b *batch, id message.ID) {
 	if k := messageStateKey(id); b.hasBadgerKey(k) {
 		b.delete(k)
 		w.contentSummary.writtenMessageStateCount.Add(-1)
-	}
-}
-
-// applyUpdateState adds a message's new state to the batch, unless the message has already been
-// drained to the store.
-func (w *writer) applyUpdateState(b *batch, o *op) {
-	isLocal := o.id.Node() == w.log.cfg.Node
-	if isLocal && w.completions.isDrained(o.seq) {
-		o.err = message.ErrNotFound
-		return
-	}
-	k := messageStateKey(o.id)
-	if !b.hasBadgerKey(k) {
-		w.contentSummary.writtenMessageStateCount.Add(1)
-	}
-	value := encodeValue(k, o.payload)
-	b.set(k, value)
-	if isLocal {
-		b.encodedWritesForFollowers = appendReplicatedWrite(b.encodedWritesForFollowers, k, value)
 	}
 }
 

@@ -1,8 +1,6 @@
 package drain_test
 
 import (
-	"context"
-	"errors"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -128,23 +126,4 @@ func TestInsertThatTimesOutIsRetriedSmaller(t *testing.T) {
 			}
 		})
 	}
-}
-
-// The insert of both messages times out, and only the first has been retried so far.
-func TestCancelWaitsForAllPartsOfInsertWithUnknownOutcome(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFixture(t)
-		f.timePerRecord, f.insertTimeout = 20*time.Second, 30*time.Second
-		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 2}})
-		defer p.stop()
-		ids := f.appendMessageCopies(webhookMessage("a"), 2)
-		time.Sleep(35 * time.Second)
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		if r, err := p.Cancel(ctx, ids[1]); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got the status %v and the error %v, want Cancel to wait", r.Status, err)
-		}
-		time.Sleep(time.Minute)
-		f.wantInsertSizes(2, 1, 1)
-	})
 }

@@ -1,6 +1,6 @@
 // Package drain moves accepted messages from the WAL into the store.
 //
-//	Log.NextBatch ─► decode ─► validate ─► Store.Insert ─► Log.Complete
+//	Log.NextBatch ─► decode ─► validate ─► Stops.BeforeInsert ─► Store.Insert ─► Log.Complete
 //
 // # Guarantees
 //
@@ -8,6 +8,10 @@
 // then, a message that still has to be sent is also in the store's delivery queue. After a crash
 // between the insert and the removal, the WAL returns the message again, and the store deduplicates
 // it.
+//
+// Nothing is canceled in the WAL. Before every insert, and again before its retry, the journal of
+// stops turns the messages that it covers into canceled records or tombstones. An entry that
+// already has a state in the WAL is stored with that state.
 //
 // # Batching
 //

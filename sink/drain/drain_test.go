@@ -550,108 +550,9 @@ func TestRunReturnsWALError(t *testing.T) {
 	})
 }
 
-// TestCancelWaitsUntilInsertOutcomeIsKnown checks that a message can be canceled while it is queued
-// in the WAL, and also after its insert has definitely failed. While an insert is in flight or its
-// outcome is unknown, Cancel must wait.
-func TestCancelWaitsUntilInsertOutcomeIsKnown(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFixture(t)
-		insertResults := make(chan error)
-		f.store.BeforeInsert = func(context.Context) error { return <-insertResults }
-		cancel := func(p *simulatedProcess, id message.ID) chan error {
-			done := make(chan error, 1)
-			go func() {
-				r, err := p.Cancel(context.Background(), id)
-				if err == nil && r.Status != message.Canceled {
-					err = errors.New(r.Status.String())
-				}
-				done <- err
-			}()
-			synctest.Wait()
-			return done
-		}
-		ids := f.appendMessageCopies(webhookMessage("a"), 2)
-		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 2}})
-		synctest.Wait() // wait until the drain is inserting both messages
-		ids = append(ids, f.appendMessageCopies(webhookMessage("a"), 1)...)
-		queuedCancelResult := cancel(p, ids[2])
-		inFlightCancel := cancel(p, ids[0])
-		time.Sleep(time.Second)
-		if err := <-queuedCancelResult; err != nil {
-			t.Errorf("cancel a queued message: %v", err)
-		}
-		select {
-		case err := <-inFlightCancel:
-			t.Fatalf("Cancel returned during the insert: %v", err)
-		default:
-		}
-		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")} // the insert definitely failed
-		time.Sleep(time.Second)
-		if err := <-inFlightCancel; err != nil {
-			t.Errorf("cancel after the insert failed: %v", err)
-		}
-		insertResults <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
-		ambiguousCancelResult := cancel(p, ids[1])
-		time.Sleep(time.Second)
-		// The retry fails in a way that rules out a commit. It is still unknown whether the
-		// previous insert was committed.
-		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")}
-		time.Sleep(time.Second)
-		select {
-		case err := <-ambiguousCancelResult:
-			t.Fatalf("Cancel returned while the outcome of an insert was unknown: %v", err)
-		default:
-		}
-		insertResults <- nil
-		insertResults <- nil
-		time.Sleep(time.Second)
-		if err := <-ambiguousCancelResult; !errors.Is(err, sink.ErrNotFound) {
-			t.Errorf("cancel a stored message: got %v, want %v", err, sink.ErrNotFound)
-		}
-		got := []message.Status{f.store.status(ids[0]), f.store.status(ids[1]), f.store.status(ids[2])}
-		if want := []message.Status{message.Canceled, message.Queued, message.Canceled}; !slices.Equal(got, want) {
-			t.Errorf("got statuses %v in the store, want %v", got, want)
-		}
-		if err := p.stop(); err != nil {
-			t.Error(err)
-		}
-	})
-}
-
-// TestCancelFailsIfWALIsFull checks that a message is still sent if its cancellation could not be
-// written to the WAL.
-func TestCancelFailsIfWALIsFull(t *testing.T) {
-	// With batch size 1, the message to cancel is still queued in the WAL. With batch size 2, the
-	// message is part of the batch being inserted.
-	for _, batchSize := range []int{1, 2} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFixture(t)
-			f.walFull = true
-			insertResults := make(chan error)
-			f.store.BeforeInsert = func(context.Context) error { return <-insertResults }
-			ids := f.appendMessageCopies(webhookMessage("a"), batchSize)
-			p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: batchSize}})
-			synctest.Wait()
-			ids = append(ids, f.appendMessageCopies(webhookMessage("a"), 2-batchSize)...)
-			insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")}
-			if _, err := p.Cancel(t.Context(), ids[1]); err == nil {
-				t.Error("Cancel succeeded although the WAL is full")
-			}
-			close(insertResults)
-			time.Sleep(time.Minute)
-			if got := f.store.status(ids[1]); got != message.Queued {
-				t.Errorf("got status %v in the store, want queued", got)
-			}
-			if err := p.stop(); err != nil {
-				t.Error(err)
-			}
-		})
-	}
-}
-
 // TestRandomFaultsLoseNoMessages mixes store outages, lost responses, cancellations, restarts and
-// kills at random. Every message must reach the store. If Cancel reported a message as canceled,
-// its stored status must be Canceled.
+// kills at random. Every message must reach the store. If it was canceled before the store had
+// it, its stored status must be Canceled.
 func TestRandomFaultsLoseNoMessages(t *testing.T) {
 	for seed := range uint64(testenv.IterationCount(20, 1000)) {
 		synctest.Test(t, func(t *testing.T) { testNoMessageIsLost(t, rand.New(rand.NewPCG(seed, 1))) })
@@ -662,14 +563,10 @@ func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 	f := newFixture(t)
 	drops := retry.NewJitter(r.Uint64()) // the workers cannot share r
 	f.store.ShouldDropResponse = func() bool { return drops.Uint64()%4 == 0 }
-	cfg := drain.Config{Workers: 1 + r.IntN(4), Settings: drain.Settings{BatchSize: 1 + r.IntN(100)}}
+	stops := &fakeStops{}
+	cfg := drain.Config{Stops: stops, Workers: 1 + r.IntN(4), Settings: drain.Settings{BatchSize: 1 + r.IntN(100)}}
 	p := f.start(cfg)
-	var (
-		allIDs           []message.ID
-		cancelGoroutines sync.WaitGroup
-		mu               sync.Mutex // guards canceled
-		canceled         []message.ID
-	)
+	var allIDs, canceled []message.ID
 	for range 60 {
 		allIDs = append(allIDs, f.appendMessageCopies(webhookMessage("a"), r.IntN(50))...)
 		time.Sleep(time.Duration(r.IntN(2000)) * time.Millisecond)
@@ -682,16 +579,12 @@ func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 			if len(allIDs) == 0 {
 				continue
 			}
-			id, p := allIDs[r.IntN(len(allIDs))], p
-			cancelGoroutines.Go(func() {
-				ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
-				defer cancel()
-				if record, err := p.Cancel(ctx, id); err == nil && record.Status == message.Canceled {
-					mu.Lock()
-					defer mu.Unlock()
-					canceled = append(canceled, id)
-				}
-			})
+			synctest.Wait() // no insert is between its check and its commit
+			id := allIDs[r.IntN(len(allIDs))]
+			stops.cancel(id)
+			if f.store.status(id) == 0 {
+				canceled = append(canceled, id)
+			}
 		case 8:
 			p.stop()
 			p = f.start(cfg)
@@ -702,7 +595,6 @@ func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 	}
 	f.store.SetDown("")
 	time.Sleep(10 * time.Minute)
-	cancelGoroutines.Wait()
 	if err := p.stop(); err != nil {
 		t.Error(err)
 	}
@@ -711,7 +603,7 @@ func testNoMessageIsLost(t *testing.T, r *rand.Rand) {
 	}
 	for _, id := range canceled {
 		if s := f.store.status(id); s != message.Canceled {
-			t.Errorf("Cancel reported success, but the stored status is %v", s)
+			t.Errorf("a canceled message was stored as %v", s)
 		}
 	}
 }
@@ -729,6 +621,29 @@ func TestDeliveriesOfEventsCountTowardBatchSize(t *testing.T) {
 		if calls := f.takeInsertCalls(); len(calls) != 3 || f.store.count() != 10 {
 			t.Errorf("stored %d events in the inserts %v, want 10 in batches of 4", f.store.count(),
 				calls)
+		}
+	})
+}
+
+// The workers must resume after an outage, even if only an abandoned insert has detected it.
+func TestDrainResumesAfterStoreEntriesTimesOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.store.SetDown("connection refused")
+		p := f.start(drain.Config{Workers: 1})
+		defer p.stop()
+		ids := f.appendMessageCopies(webhookMessage("a"), 2)
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		replica := message.Entry{Payload: archiveMessage.AppendEncoded(nil)}
+		if err := p.StoreEntries(ctx, []message.Entry{replica}, false); !errors.Is(err, context.DeadlineExceeded) {
+			t.Fatalf("insert during the outage: %v", err)
+		}
+
+		f.store.SetDown("")
+		time.Sleep(time.Second)
+		if got := f.store.count(); got != len(ids) {
+			t.Errorf("%d of %d messages are stored a second after the outage", got, len(ids))
 		}
 	})
 }

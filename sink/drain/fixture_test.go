@@ -1,7 +1,6 @@
 package drain_test
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -37,7 +36,6 @@ type fixture struct {
 	encodedStateByID map[message.ID][]byte
 	entryAdded       chan struct{} // closed and replaced when an entry is added
 	inserts          []insertCall  // every Insert call since the last takeInsertCalls
-	walFull          bool          // if true, the WAL's UpdateState method fails
 }
 
 type insertCall struct {
@@ -238,36 +236,15 @@ func (p *simulatedProcess) Complete(_ context.Context, done []message.Entry) err
 	return nil
 }
 
-// LookupMessage implements drain.Log.
-func (p *simulatedProcess) LookupMessage(id message.ID) (message.Entry, error) {
-	if err := p.lockIfAlive(); err != nil {
-		return message.Entry{}, err
-	}
-	defer p.mu.Unlock()
-	e, ok := p.inFlight[id]
-	if i := slices.IndexFunc(p.queuedEntries, func(e message.Entry) bool { return e.ID == id }); i >= 0 {
-		e, ok = p.queuedEntries[i], true
-	}
+// LookupMessage returns an entry that the drain has read but not completed.
+func (f *fixture) LookupMessage(id message.ID) (message.Entry, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	e, ok := f.inFlight[id]
 	if !ok {
 		return e, sink.ErrNotFound
 	}
-	e.EncodedState = p.encodedStateByID[id]
 	return e, nil
-}
-
-// UpdateState implements drain.Log.
-func (p *simulatedProcess) UpdateState(_ context.Context, id message.ID, state []byte) error {
-	time.Sleep(time.Millisecond)
-	if _, err := p.LookupMessage(id); err != nil {
-		return err
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.walFull {
-		return errors.New("the WAL is full")
-	}
-	p.encodedStateByID[id] = bytes.Clone(state)
-	return nil
 }
 
 // QueuedRows implements drain.Log.
@@ -305,10 +282,6 @@ func (s simulatedProcessStore) Insert(ctx context.Context, batch []message.Recor
 	return s.store.Insert(ctx, batch)
 }
 
-func (s simulatedProcessStore) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
-	return s.store.Get(ctx, account, id)
-}
-
 func (s simulatedProcessStore) Health() sink.Health { return s.store.Health() }
 
 // remainingInWAL returns the number of messages that have not been completed.
@@ -340,8 +313,7 @@ func (fakeRouter) ValidateMessage(r *message.Record) *message.Failure {
 }
 
 // fakePeers stands for the other nodes. With the zero value, they play no part.
-type fakePeers struct{ haveStaleReplicas, mayForward bool }
+type fakePeers struct{ mayForward bool }
 
-func (p fakePeers) CanCancelInWALOnly(message.ID) bool { return !p.haveStaleReplicas }
-func (p fakePeers) MayBeStoredByPeer(message.ID) bool  { return false }
-func (p fakePeers) MayForward() bool                   { return p.mayForward }
+func (p fakePeers) MayBeStoredByPeer(message.ID) bool { return false }
+func (p fakePeers) MayForward() bool                  { return p.mayForward }

@@ -40,11 +40,9 @@
 //     sequence numbers.
 //   - The owner or the follower crashes before it has synced a message: the other node may have a
 //     message for which no client got a response. That message is stored and delivered.
-//   - A message is canceled: the cancellation is certain if no former follower remains that could
-//     insert the uncanceled message into the store (Replicator.WaitUntilChangesReplicated).
-//     Otherwise the message's state in the store decides whether the cancellation succeeds. The
-//     store also decides if a follower may have drained the message earlier
-//     (Replicator.MayBeStoredByPeer).
+//   - A message is canceled: its replicas do not change. Whichever node inserts the message checks
+//     the journal of stops first. If a follower may have drained it earlier, it is stored as maybe
+//     sent (Replicator.MayBeStoredByPeer).
 //
 // # Performance
 //

@@ -212,32 +212,12 @@ func (r *Replicator) WaitUntilReplicated(id message.ID) bool {
 	return !batch.hadNoFollower
 }
 
-// WaitUntilChangesReplicated blocks until the WAL follower has received all changes made to this
-// node's WAL so far. It returns false if a former WAL follower may still hold replicas that lack
-// those changes.
-func (r *Replicator) WaitUntilChangesReplicated() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if batch := r.pendingBatch; r.enabled {
-		r.mu.Unlock()
-		r.wakeUp()
-		<-batch.done
-		r.mu.Lock()
-	}
-	return len(r.formerFollowers) == 0
-}
-
 // MayBeStoredByPeer reports whether another node may have drained a message to the store. That is
 // possible for the messages of other nodes, and for this node's messages from before it last lost
 // contact with a follower.
 func (r *Replicator) MayBeStoredByPeer(id message.ID) bool {
 	lastID := r.lastIDAtContactLoss.Load()
 	return id.Node() != r.Node || (lastID != nil && id.Compare(*lastID) <= 0)
-}
-
-// CanCancelInWALOnly implements drain.Replicator.
-func (r *Replicator) CanCancelInWALOnly(id message.ID) bool {
-	return id.Node() == r.Node && r.WaitUntilChangesReplicated()
 }
 
 // IsUnreplicated reports whether some messages exist only on this node although they should have a

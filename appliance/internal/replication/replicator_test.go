@@ -336,10 +336,24 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 	}
 }
 
+// arePeersUpToDate waits until the follower has all changes of the node's WAL. It returns false if
+// a former follower may still have replicas.
+func (n *testNode) arePeersUpToDate() bool {
+	r := n.replicator
+	r.mu.Lock()
+	batch := r.pendingBatch
+	r.mu.Unlock()
+	r.wakeUp()
+	<-batch.done
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.formerFollowers) == 0
+}
+
 // A node is partitioned for so long that its WAL follower passes the node's replicas on to a third
-// node. One of the node's messages is then canceled. The cancellation must not be confirmed while
-// the follower or the third node still has an uncanceled replica of the message.
-func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
+// node. When the node is back, only its follower may keep them.
+func TestSurplusReplicasAreDeletedAfterPartition(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
@@ -347,7 +361,7 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 			n.startNode(3, n.newWALDir(), 2)
 		n.eventually("only node 2 follows node 1", func() bool {
 			return owner.replicator.formerFollowerCleanupCount.Load() > 0 &&
-				owner.replicator.WaitUntilChangesReplicated()
+				owner.arePeersUpToDate()
 		})
 		id := owner.appendMessages(1)[0]
 		setPartitioned := func(partitioned bool) {
@@ -355,43 +369,26 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 			defer n.mu.Unlock()
 			n.partitioned[1] = partitioned
 		}
-		state := func(node *testNode) string {
-			e, err := node.log.LookupMessage(id)
-			if err != nil {
-				return "none"
-			}
-			return string(e.EncodedState)
-		}
-		n.eventually("node 2 has a replica", func() bool { return state(secondNode) == "" })
+		hasReplica := func(node *testNode) bool { _, err := node.log.LookupMessage(id); return err == nil }
+		n.eventually("node 2 has a replica", func() bool { return hasReplica(secondNode) })
 		setPartitioned(true)
 		// Keep the partition in place for sourceNodeSilenceTimeout. The shorter timeouts
 		// failover.ReplicaLease and failedPeerCooldown expire during that time too.
 		time.Sleep(sourceNodeSilenceTimeout)
-		n.eventually("node 3 has a replica too", func() bool { return state(thirdNode) == "" })
+		n.eventually("node 3 has a replica too", func() bool { return hasReplica(thirdNode) })
 		setPartitioned(false)
-		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
-			t.Fatal(err)
-		}
-		n.eventually("the cancellation is confirmed", owner.replicator.WaitUntilChangesReplicated)
-		for _, node := range []*testNode{secondNode, thirdNode} {
-			if s := state(node); s == "" {
-				t.Errorf("node %d still has an uncanceled replica", node.id)
-			}
-		}
+		n.eventually("one replica is left", func() bool { return hasReplica(secondNode) != hasReplica(thirdNode) })
 	})
 }
 
-// While a former WAL follower is cut off by a partition, it may still drain its outdated replicas
-// to the store. The replicator must therefore wait until the former follower has responded and
-// deleted its replicas. Until then, no WAL change is confirmed as replicated.
-func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
+func TestFormerFollowerDeletesReplicasWhenItResponds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
 		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2),
 			n.startNode(3, n.newWALDir(), 2)
 		n.eventually("node 2 follows node 1, and node 3 does not", func() bool {
-			return owner.replicator.FollowerNode() == 2 && owner.replicator.WaitUntilChangesReplicated()
+			return owner.replicator.FollowerNode() == 2 && owner.arePeersUpToDate()
 		})
 		id := owner.appendMessages(1)[0]
 		setPartitioned := func(partitioned bool) {
@@ -403,18 +400,13 @@ func TestReplicationIsUnconfirmedUntilFormerFollowerResponds(t *testing.T) {
 		n.eventually("node 2 has a replica", func() bool { return hasReplica(second) })
 		setPartitioned(true)
 		n.eventually("node 3 has a replica", func() bool { return hasReplica(third) })
-		if owner.replicator.WaitUntilChangesReplicated() {
-			t.Error("ConfirmChanges = true while node 2 may still drain its replica, want false")
-		}
-		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
-			t.Fatal(err)
+		if owner.arePeersUpToDate() {
+			t.Error("node 1 has forgotten that node 2 has a replica")
 		}
 		setPartitioned(false)
-		n.eventually("node 2 has deleted its replica", owner.replicator.WaitUntilChangesReplicated)
-		if e, err := third.log.LookupMessage(id); err != nil || string(e.EncodedState) != "canceled" ||
-			hasReplica(second) {
-			t.Errorf("node 3 has state %q (error %v) and node 2 has a replica: %v; want canceled and false",
-				e.EncodedState, err, hasReplica(second))
+		n.eventually("node 2 has deleted its replica", owner.arePeersUpToDate)
+		if hasReplica(second) || !hasReplica(third) {
+			t.Errorf("node 2 has a replica: %v; node 3: %v; want only node 3", hasReplica(second), hasReplica(third))
 		}
 	})
 }
@@ -434,7 +426,7 @@ func TestFormerFollowerRetainsStoredReplicas(t *testing.T) {
 			if err = errors.Join(err, owner.log.Complete(t.Context(), entries)); err != nil {
 				t.Fatal(err)
 			}
-			owner.replicator.WaitUntilChangesReplicated()
+			owner.arePeersUpToDate()
 		}
 		setPartitioned := func(partitioned bool) {
 			n.mu.Lock()
@@ -447,7 +439,7 @@ func TestFormerFollowerRetainsStoredReplicas(t *testing.T) {
 		storeNext()
 		n.eventually("node 3 follows node 1", func() bool { return owner.replicator.FollowerNode() == 3 })
 		setPartitioned(false)
-		n.eventually("node 2 is up to date", owner.replicator.WaitUntilChangesReplicated)
+		n.eventually("node 2 is up to date", owner.arePeersUpToDate)
 
 		blocks, err := second.log.ListBlockIDsByNode()
 		if err != nil || len(blocks[1]) != 2 || !second.retainsAll(ids[:2]) {

@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"testing/synctest"
@@ -9,10 +10,14 @@ import (
 	"forebay/wal/message"
 )
 
-// TestFullWALRejectsStateUpdates checks that a full WAL rejects UpdateState but still allows
-// Complete. Repeated state updates could otherwise use up the remaining disk space, which Complete
-// needs.
-func TestFullWALRejectsStateUpdates(t *testing.T) {
+// putState stores a message's state. A WAL only reads, replicates and deletes states.
+func (l *Log) putState(ctx context.Context, id message.ID, state []byte) error {
+	key := messageStateKey(id)
+	value := encodeValue(key, state)
+	return l.queue.commitOps(ctx, op{kind: opPutOrDeleteKey, badgerKey: key, payload: value})
+}
+
+func TestFullWALAllowsComplete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MaxDiskBytes, cfg.spaceReclaimInterval = 12<<20, time.Hour
@@ -20,16 +25,12 @@ func TestFullWALRejectsStateUpdates(t *testing.T) {
 		// Let the WAL measure its disk usage now. The next measurement happens only after virtual
 		// time advances.
 		synctest.Wait()
-		r := mustAppend(t, l, testMessage(0))
 		var err error
 		for i := 0; err == nil; i++ {
 			_, err = l.Append(t.Context(), bigMessage(i, 20_000))
 		}
 		if !errors.Is(err, message.ErrWALFull) {
 			t.Fatal(err)
-		}
-		if err := l.UpdateState(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrWALFull) {
-			t.Errorf("UpdateState on a full WAL: got %v, want ErrWALFull", err)
 		}
 		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 			t.Errorf("Complete: %v", err)
@@ -39,7 +40,7 @@ func TestFullWALRejectsStateUpdates(t *testing.T) {
 }
 
 // TestCompletingManyMessagesStaysWithinTransactionSizeLimit covers the worst case for the size of a
-// Badger transaction. Each message is alone in its block and has a state saved by UpdateState.
+// Badger transaction. Each message is alone in its block and has a state.
 // Calling Complete for the message therefore deletes two keys: the block and the state.
 func TestCompletingManyMessagesStaysWithinTransactionSizeLimit(t *testing.T) {
 	t.Parallel()
@@ -47,7 +48,7 @@ func TestCompletingManyMessagesStaysWithinTransactionSizeLimit(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		for i := range int(l.writer.maxEntries) {
 			r := mustAppend(t, l, testMessage(i))
-			if err := l.UpdateState(t.Context(), r.ID, []byte("state")); err != nil {
+			if err := l.putState(t.Context(), r.ID, []byte("state")); err != nil {
 				t.Fatal(err)
 			}
 		}
