@@ -53,9 +53,10 @@ func (d *Dispatcher) CancelAll(
 }
 
 // CancelBatch cancels those of the given messages that wait in the queues that this process owns,
-// and passes their envelopes to onCanceled once that is stored. A message with an attempt in flight
-// is not passed on, but is canceled if the attempt leaves it pending. The batches use the share of
-// the given account, which is empty for an operator.
+// and passes their envelopes to onCanceled once that is stored. Their MaybeSent says whether an
+// earlier attempt, or a node that has taken over the queue, may have sent them. A message with an
+// attempt in flight is not passed on, but is canceled if the attempt leaves it pending. The batches
+// use the share of the given account, which is empty for an operator.
 func (d *Dispatcher) CancelBatch(
 	ctx context.Context, account string, ids []message.ID, onCanceled func(message.Record),
 ) error {
@@ -262,13 +263,18 @@ func (d *Dispatcher) recordReservedChanges(ctx context.Context, batch []sink.Del
 	if len(batch) == 0 {
 		return nil
 	}
-	if err := d.recordAndCheckLease(ctx, batch); err != nil {
-		for _, c := range batch {
-			d.abandonReservation(c.Record.ID, true)
-		}
-		return err
+	defer d.startAttempts()
+	err := d.recordAndCheckLease(ctx, batch)
+	if err == nil {
+		d.onChangesRecorded(batch)
+		return nil
 	}
-	d.onChangesRecorded(batch)
-	d.startAttempts()
-	return nil
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, c := range batch {
+		d.removeCacheEntryLocked(c.Record.ID)
+	}
+	d.suppressAnomalyReportsLocked() // the next scan of the store may find the messages
+	return err
 }

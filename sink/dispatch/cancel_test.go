@@ -156,7 +156,7 @@ func TestCancellationThatOutlastsLeaseIsMaybeSent(t *testing.T) {
 			m.ID = message.NewID(uint64(time.Now().UnixMilli()), 0, 1, message.Normal, 1)
 			queue.insert(true, m)
 			queue.updateOwnership(func(o *sink.QueueOwnership) { o.LeaseExpiry = time.Now().Add(lease) })
-			r, err := h.Cancel(t.Context(), m.ID)
+			r, err := cancelOne(t.Context(), h.Dispatcher, m.ID)
 			if stored := queue.soleMessageState(); err != nil || r.MaybeSent != want || stored.MaybeSent != want {
 				t.Errorf("lease of %v: maybe sent: %v, in the store: %v, error %v; want %v",
 					lease, r.MaybeSent, stored.MaybeSent, err, want)

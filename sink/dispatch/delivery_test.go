@@ -435,24 +435,23 @@ func TestCancelSucceedsUnlessInFlight(t *testing.T) {
 				secondID = id
 			}
 		}
-		if _, err := h.Cancel(t.Context(), firstID); !errors.Is(err, dispatch.ErrTooLateToCancel) {
-			t.Errorf("cancel during the attempt: got %v, want %v", err, dispatch.ErrTooLateToCancel)
+		cancel := func(when string, id message.ID, want error) {
+			t.Helper()
+			if _, err := cancelOne(t.Context(), h.Dispatcher, id); !errors.Is(err, want) {
+				t.Errorf("cancel %s: got %v, want %v", when, err, want)
+			}
 		}
-		if got, err := h.Cancel(t.Context(), secondID); err != nil || got.Status != message.Canceled {
-			t.Errorf("cancel before the attempt: got %v, %v; want canceled", got.Status, err)
-		}
+		cancel("during the attempt", firstID, errNotCanceled)
+		cancel("before the attempt", secondID, nil)
 		time.Sleep(10 * time.Second)
-		if got, err := h.Cancel(t.Context(), firstID); err != nil || got.Status != message.Canceled {
-			t.Errorf("cancel while waiting for a retry: got %v, %v; want canceled", got.Status, err)
+		if n := queue.countByStatus()[message.Canceled]; n != 2 {
+			t.Errorf("%d are canceled once the attempt has failed, want 2", n)
 		}
-		if _, err := h.Cancel(t.Context(), firstID); !errors.Is(err, sink.ErrNotFound) {
-			t.Errorf("cancel a second time: got %v, want %v", err, sink.ErrNotFound)
-		}
+		cancel("a second time", firstID, errNotCanceled)
+
 		store.queueForNewProcess(2, 8).insert(false, newWebhook("a", "x", 0))
 		for id := range queue.rows {
-			if _, err := h.Cancel(t.Context(), id); !errors.Is(err, dispatch.ErrNotQueueOwner) {
-				t.Errorf("cancel another node's message: got %v, want %v", err, dispatch.ErrNotQueueOwner)
-			}
+			cancel("another node's message", id, errNotCanceled)
 		}
 		time.Sleep(time.Hour)
 		if n := queue.countByStatus()[message.Canceled]; n != 2 {

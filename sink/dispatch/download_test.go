@@ -203,7 +203,7 @@ func TestDownloadIsTreatedLikeAnyOtherWait(t *testing.T) {
 		"expiry":  {ttl: time.Minute, wantStatus: message.Expired},
 		"cancellation": {wantStatus: message.Canceled,
 			act: func(t *testing.T, f downloadFixture, id message.ID) {
-				if _, err := f.Cancel(t.Context(), id); err != nil {
+				if _, err := cancelOne(t.Context(), f.Dispatcher, id); err != nil {
 					t.Error(err)
 				}
 			}},

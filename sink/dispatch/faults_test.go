@@ -146,7 +146,7 @@ func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 		})
 		go queue.insert(true, append(newWebhooks("a", "x", 20), canceledWebhook)...)
 		time.Sleep(100 * time.Millisecond)
-		if _, err := h.Cancel(t.Context(), canceledWebhook.ID); err != nil {
+		if _, err := cancelOne(t.Context(), h.Dispatcher, canceledWebhook.ID); err != nil {
 			t.Errorf("cancel: %v", err)
 		}
 		h.ReevaluateDeliveries()
@@ -403,7 +403,7 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 		queue.insert(true, messages[0])
 		synctest.Wait()
 		queue.insert(true, messages[1:]...)
-		if _, err := h.Cancel(t.Context(), messages[1].ID); err != nil {
+		if _, err := cancelOne(t.Context(), h.Dispatcher, messages[1].ID); err != nil {
 			t.Fatal(err)
 		}
 		close(release)

@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -81,6 +82,18 @@ func (c *fakeChannel) countAcceptedAndDuplicated() (arrivedCount, repeatedCount 
 		}
 	}
 	return arrivedCount, repeatedCount
+}
+
+var errNotCanceled = errors.New("the message was not canceled")
+
+// cancelOne is CancelBatch for one message.
+func cancelOne(ctx context.Context, d *dispatch.Dispatcher, id message.ID) (message.Record, error) {
+	var canceled message.Record
+	err := d.CancelBatch(ctx, "", []message.ID{id}, func(r message.Record) { canceled = r })
+	if err == nil && canceled.ID != id {
+		err = errNotCanceled
+	}
+	return canceled, err
 }
 
 // harness is a running dispatcher on a fakeQueue. Any anomaly that the test has not declared as

@@ -246,7 +246,7 @@ func (m *dispatcherModel) scheduleBurstAndCancelSome() {
 }
 
 func (m *dispatcherModel) cancel(id message.ID) {
-	if _, err := m.dispatcher.Load().Cancel(m.Context(), id); err == nil {
+	if _, err := cancelOne(m.Context(), m.dispatcher.Load(), id); err == nil {
 		m.messages[id].canceled = true
 	}
 }

@@ -252,7 +252,7 @@ func TestOrderedMessageKeepsItsPlaceIfCancellationFails(t *testing.T) {
 		h.queue.insert(true, h.records[:3]...)
 		synctest.Wait()
 		h.queue.setDown(true)
-		if _, err := h.Cancel(t.Context(), h.records[1].ID); err == nil {
+		if _, err := cancelOne(t.Context(), h.Dispatcher, h.records[1].ID); err == nil {
 			t.Fatal("the cancellation succeeded without a store")
 		}
 		h.queue.setDown(false)

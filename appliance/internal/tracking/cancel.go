@@ -12,7 +12,6 @@ import (
 	"forebay/httpapi"
 	"forebay/raftstate/stop"
 	"forebay/sink"
-	"forebay/sink/dispatch"
 	"forebay/wal/message"
 )
 
@@ -188,8 +187,6 @@ func (t *Tracker) cancelOnItsNode(ctx context.Context, accountID string, id mess
 	return t.requestRecordFromNode(ctx, node, newNodeRequest(routeCancelMessage, accountID, id))
 }
 
-var errNotStored = fmt.Errorf("the message is not stored yet: %w", httpapi.ErrStillPending)
-
 // cancelLocalMessage cancels a message that is in a delivery queue of this node, or about to be. The
 // error is httpapi.ErrNotCancelable if it has finished or is being sent.
 func (t *Tracker) cancelLocalMessage(
@@ -198,37 +195,28 @@ func (t *Tracker) cancelLocalMessage(
 	// The cancellation continues even if the client disconnects.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelTimeout)
 	defer cancel()
-	drainCtx, cancelDrain := context.WithTimeout(ctx, drainTimeout)
-	defer cancelDrain()
 
-	for {
-		// getLocalMessage returns ErrNotFound if the message belongs to another account.
-		r, err := t.getLocalMessage(ctx, accountID, id, envelopeOnly)
-		switch {
-		case err != nil:
-			return r, err
-		case r.StoredAt.IsZero():
-			if _, err := t.awaitStoredState(drainCtx, accountID, id); err != nil || drainCtx.Err() != nil {
-				return r, errNotStored
-			}
-			continue
-		case !r.Status.IsPending():
-			return t.confirmEarlierCancellation(ctx, r)
-		}
-
-		canceled, err := t.cfg.Dispatcher.Cancel(ctx, id)
-		switch {
-		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:
-			continue // the message has reached a final status since getLocalMessage returned
-		case errors.Is(err, sink.ErrNotFound):
-			return r, httpapi.ErrStillPending
-		case errors.Is(err, dispatch.ErrTooLateToCancel):
-			return r, httpapi.ErrNotCancelable
-		case err != nil:
-			return r, err
-		}
-		return cancelResultIfNotPending(canceled)
+	// getLocalMessage returns ErrNotFound if the message belongs to another account.
+	r, err := t.getLocalMessage(ctx, accountID, id, envelopeOnly)
+	if err != nil {
+		return r, err
 	}
+	if r.StoredAt.IsZero() {
+		drainCtx, cancel := context.WithTimeout(ctx, drainTimeout)
+		defer cancel()
+		if r.State, err = t.awaitStoredState(drainCtx, accountID, id); err != nil {
+			return message.Record{}, fmt.Errorf("wait for the drain: %w", httpapi.ErrStillPending)
+		}
+	}
+	if !r.Status.IsPending() {
+		return t.confirmEarlierCancellation(ctx, r)
+	}
+
+	canceled, err := t.cancelLocalBatch(ctx, accountID, []message.ID{id})
+	if err != nil || len(canceled) == 0 {
+		return r, cmp.Or(err, httpapi.ErrNotCancelable)
+	}
+	return cancelResultIfNotPending(canceled[0])
 }
 
 // confirmEarlierCancellation is like cancelResultIfNotPending, for a message that this request has
