@@ -61,6 +61,7 @@ func (l *fakeMessageOperations) CancelStored(
 		return r, err
 	}
 	if l.finishedIDs[id] {
+		r.Status = message.Sent
 		return r, ErrNotCancelable
 	}
 	if l.inFlightIDs[id] {
@@ -403,7 +404,12 @@ func TestCancelByClientRefAcknowledgesOnlyWhatIsStopped(t *testing.T) {
 			submit(ref)
 		}
 		lifecycle.inFlightIDs = map[message.ID]bool{submit("sending"): true, submit("mixed"): true}
-		lifecycle.finishedIDs = map[message.ID]bool{submit("finished"): true}
+		unconfirmed, err := f.wal.Append(t.Context(),
+			&message.Message{Account: testAccount, Channel: message.ChannelWhatsApp, ClientRef: "unconfirmed"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		lifecycle.finishedIDs = map[message.ID]bool{submit("finished"): true, unconfirmed.ID: true}
 
 		const incomplete, complete = `"incomplete":true`, `"canceled":1,"has_more":false,"data"`
 		unrecorded, silent := message.ErrUnavailable, ErrNodeUnreachable
@@ -426,6 +432,8 @@ func TestCancelByClientRefAcknowledgesOnlyWhatIsStopped(t *testing.T) {
 			{"finished", nil, nil, nil, 409, "not_cancelable"},
 			{"finished", nil, silent, nil, 202, incomplete},
 			{"finished", unrecorded, silent, nil, 503, "unavailable"},
+			{"unconfirmed", nil, nil, nil, 202, `"has_more":false,"data"`},
+			{"unconfirmed", unrecorded, nil, nil, 503, "unavailable"},
 			{"unheard", nil, nil, nil, 404, "not_found"},
 			{"unheard", nil, silent, nil, 202, incomplete},
 			{"unheard", unrecorded, silent, nil, 503, "unavailable"},

@@ -375,7 +375,7 @@ func toProblem(err error) *problem.Problem {
 		p = problem.New(problem.NotCancelable, "the message has already finished")
 	case errors.Is(err, httpapi.ErrStillPending):
 		p.Detail = "the message may still be sent, and the cancellation cannot be recorded without " +
-			"a quorum or before `forebay upgrade finalize`, so repeat the request"
+			"a quorum or before the upgrade is finalized, so repeat the request"
 	case errors.Is(err, httpapi.ErrTooManyStops):
 		p = problem.New(problem.RateLimited, "too many recent cancellations are still being "+
 			"applied").WithRetryAfter(unavailableRetryAfter)

@@ -26,7 +26,7 @@ func TestAdoptionWarnsOnlyOfStopsThatTheJournalLacks(t *testing.T) {
 			want: "cancellations, opt-outs, erasures and delivery reports that the database lacks are undone"},
 		{name: "copy from before the upgrade", format: compat.V5,
 			candidate: postgres.AdoptionCandidate{PredatesJournal: true},
-			want:      "from before `forebay upgrade finalize`"},
+			want:      "from before the upgrade was finalized"},
 		{name: "rebuilt cluster", format: compat.V5,
 			candidate: postgres.AdoptionCandidate{OwnedByOtherCluster: true, HasOwnMessages: true},
 			want:      "from before the rebuild"},

@@ -7,6 +7,7 @@ import (
 
 	"forebay/httpapi/admin"
 	"forebay/raftstate/stop"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -32,13 +33,15 @@ func (s *Service) NewCutoff(ctx context.Context, account, clientRef string, mode
 	entry := stop.Stop{At: time.Now(), Account: account}
 	lastIDs := []message.ID{s.cfg.WAL.LastAcceptedID()}
 
-	ctx, cancel := context.WithTimeout(ctx, lastIDTimeout)
-	defer cancel()
-	admin.CallOtherNodes(ctx, s.cfg.Nodes, admin.NodeRequest{Route: routeLastID}, func(id message.ID, err error) {
-		if err == nil {
-			lastIDs = append(lastIDs, id)
-		}
-	})
+	if s.cfg.Format.Current() >= compat.V5 {
+		ctx, cancel := context.WithTimeout(ctx, lastIDTimeout)
+		defer cancel()
+		admin.CallOtherNodes(ctx, s.cfg.Nodes, admin.NodeRequest{Route: routeLastID}, func(id message.ID, err error) {
+			if err == nil {
+				lastIDs = append(lastIDs, id)
+			}
+		})
+	}
 	slices.SortFunc(lastIDs, message.ID.Compare)
 
 	// A node whose WAL is new has no last ID. It may have accepted messages with a disk that it has

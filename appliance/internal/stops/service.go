@@ -57,6 +57,7 @@ var (
 type Config struct {
 	Node       uint16
 	Cluster    *raftstate.Node
+	Format     *compat.Tracker
 	Nodes      *admin.NodeRPC
 	Store      sink.Store // this node's direct connection
 	WAL        WAL

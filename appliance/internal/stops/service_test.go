@@ -133,17 +133,18 @@ func newFixture(t *testing.T, hasJournal bool) *fixture {
 	if !hasJournal {
 		supported.Newest = compat.V4
 	}
+	format := compat.NewTracker(supported)
 	plan := account.Plan{RequestsPerMinute: 1, Burst: 1, MaxConcurrent: 1}
 	cluster := rafttest.Start(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute),
 		Plans: map[string]account.Plan{"basic": plan}},
-		func(c *raftstate.Config) { c.Format = compat.NewTracker(supported) })
+		func(c *raftstate.Config) { c.Format = format })
 	for _, id := range []message.AccountID{"ann", "eve"} {
 		rafttest.UpdateAccount(t, cluster, id, account.FieldChanges{Plan: new("basic")})
 	}
 
 	f := &fixture{t: t, store: &testStore{Store: openStore(t), serverID: "first"}, hasJournal: hasJournal}
 	f.Service = New(Config{Node: 1, Cluster: cluster, Nodes: &admin.NodeRPC{LocalID: 1, Peers: f}, Store: f.store,
-		WAL: f, Channels: f, Dispatcher: f, Logger: slog.New(slog.DiscardHandler)})
+		Format: format, WAL: f, Channels: f, Dispatcher: f, Logger: slog.New(slog.DiscardHandler)})
 
 	var loops sync.WaitGroup
 	loops.Go(func() { _ = f.Run(t.Context()) })

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"forebay/appliance/config"
 	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
@@ -14,6 +15,7 @@ import (
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/raftstate/failover"
 )
 
@@ -190,6 +192,67 @@ func TestMissingMessagesProcedureReplacesLostMessages(t *testing.T) {
 			appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the alert is resolved", func() bool {
 				return len(alertsNamed(t, n, "messages_missing")) == 0
 			})
+		}
+	})
+}
+
+// An account can push its own stops out of the journal, but not those of another account.
+func TestAdoptionNamesTheAccountWhoseStopsAreLost(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		pg, f := pgtest.StartPostgres(t, pgtest.WithFsync()), acceptance.NewTenantFixture(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), f.Configure)
+		ann, eve := f.AddTenant(n, "ann", "plain"), f.AddTenant(n, "eve", "plain")
+		restart := func(c config.Config) {
+			must(t, "stop", n.Stop())
+			n = appliancetest.StartWithConfig(t, c)
+			ann, eve = ann.Through(n), eve.Through(n)
+		}
+		request := func(c acceptance.TenantClient, method, path, body string, header ...string) {
+			if status, text := c.Request(method, path, body, header...); status/100 != 2 {
+				t.Fatalf("%s %s: got %d %s", method, path, status, text)
+			}
+		}
+
+		dueAt := time.Now().Add(12 * time.Minute)
+		sale := map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(1), "body": "Sale", "send_at": dueAt}
+		ofAnn, ofEve := ann.MustSubmit(sale), eve.MustSubmit(sale)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		backup := pg.Backup()
+		request(ann, "POST", "/v1/messages/"+ofAnn+"/cancel", "")
+		request(eve, "POST", "/v1/messages/"+ofEve+"/cancel", "")
+
+		// With this limit, the journal has room for about ten such imports.
+		usual, small := n.StartupConfig(), n.StartupConfig()
+		small.Memory.Limit, small.HTTP.MaxBodyBytes = 192*config.MiB, 64*config.KiB
+		restart(small)
+		var list strings.Builder
+		for person := range 1000 {
+			fmt.Fprintln(&list, acceptance.PhoneNumber(1000+person))
+		}
+		for range 15 {
+			request(eve, "PUT", "/v1/suppressions", list.String(), "Content-Type", "text/csv")
+			time.Sleep(42 * time.Second)
+		}
+		restart(usual)
+
+		pg.Stop(pgtest.StopFast)
+		time.Sleep(failover.Target)
+		pg.RestoreFrom(backup)
+		acceptance.AwaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired, "this copy, for eve until")
+		eve.Change(account.FieldChanges{Suspended: new(true)})
+		must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
+
+		time.Sleep(time.Until(dueAt) + 10*time.Second)
+		_, err := n.Admin.CancelMessage(t.Context(), ofEve)
+		must(t, "repeat the cancellation", err)
+		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+		eve.Change(account.FieldChanges{Suspended: new(false)})
+
+		time.Sleep(time.Minute)
+		ann.Want("canceled", ofAnn)
+		if got := f.Vendor.RequestsWith(acceptance.ReplySecret); len(got) > 0 {
+			t.Errorf("the vendor got %+v, want nothing", got)
 		}
 	})
 }
