@@ -123,6 +123,18 @@ func (s rollbackSite) wantSentCount(want int) {
 	}
 }
 
+// wantNoMoreCallbacksWith returns a function that checks ann's callbacks since the call.
+func (s rollbackSite) wantNoMoreCallbacksWith(text string) (check func()) {
+	count := len(s.fixture.Receiver.AcceptedBodies("/ann"))
+	return func() {
+		for _, body := range s.fixture.Receiver.AcceptedBodies("/ann")[count:] {
+			if strings.Contains(body, text) {
+				s.t.Errorf("got a callback with %s after its erasure: %s", text, body)
+			}
+		}
+	}
+}
+
 func smsTo(person int, sendAt time.Time) map[string]any {
 	return map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(person), "body": "Sale", "send_at": sendAt}
 }
@@ -152,6 +164,7 @@ func TestErasedPersonDoesNotComeBack(t *testing.T) {
 		ann.MustSubmit(smsTo(1, dueAt))
 
 		s.erase(erasure.DataSubject{To: acceptance.PhoneNumber(1)}, 4)
+		defer s.wantNoMoreCallbacksWith(acceptance.PhoneNumber(1))()
 		rollBack()
 		time.Sleep(time.Minute)
 
