@@ -75,14 +75,15 @@ func (x *idIndexes) match(r *message.Record) *Stop {
 // matchErasedSubject returns the erasure of the message that a callback is about. A failover can bring
 // that message back, and each change of its status then makes a callback that no stop names.
 func (j *Journal) matchErasedSubject(r *message.Record) *Stop {
-	if !r.IsCallback || len(j.erased.byID) == 0 {
+	if !r.IsCallback || (len(j.erased.byID) == 0 && j.cutoffsByAccount[r.Account] == nil) {
 		return nil
 	}
 	id, err := message.ParseID(r.ClientRef)
 	if err != nil {
 		return nil
 	}
-	return cmp.Or(j.erased.byID.last(idKey{r.Account, id}), j.erased.byID.last(idKey{"", id}))
+	subject := message.Record{ID: id, Message: message.Message{Account: r.Account, Test: r.Test}}
+	return cmp.Or(j.erased.match(&subject), j.matchCutoff(&subject, true))
 }
 
 func (x *idIndexes) matchCopy(account string, r *message.Record) *Stop {

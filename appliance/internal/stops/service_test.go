@@ -339,3 +339,23 @@ func TestSweepPassesAStuckAccountAndIsRepeatedAfterLostCommits(t *testing.T) {
 		check("after the repair", "[eve ann eve ann]", true)
 	})
 }
+
+func TestSweepLeavesACampaignToAClientThatRepeatsItsRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		for range 20 {
+			f.must(f.Record(t.Context(), f.NewCutoff(t.Context(), "ann", "sale", message.LiveOnly)))
+			time.Sleep(5 * time.Second)
+		}
+		synctest.Wait()
+		if len(f.swept) > 0 {
+			t.Errorf("swept %d times during the requests", len(f.swept))
+		}
+
+		time.Sleep(sweepDelay)
+		synctest.Wait()
+		if len(f.swept) != 1 {
+			t.Errorf("swept %d times afterward, want once", len(f.swept))
+		}
+	})
+}

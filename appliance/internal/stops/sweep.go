@@ -162,6 +162,8 @@ func (w *sweeper) sweepAccount(ctx context.Context, account string, stops []*sto
 // finishFirst finishes the first stop, or the first few if they change lists, and returns how many.
 func (w *sweeper) finishFirst(ctx context.Context, stops []*stop.Stop) (count int, _ error) {
 	switch first := stops[0]; {
+	case w.cfg.Cluster.Stops.Committed().IsSuperseded(first):
+		return 1, nil // its request may still be counting the messages
 	case first.Erases, first.Forget != nil:
 		return 1, w.eraser.FinishErasure(ctx, first)
 	case first.IsCancellation():

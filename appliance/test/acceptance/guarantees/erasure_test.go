@@ -208,6 +208,7 @@ func TestErasedAccountDoesNotComeBack(t *testing.T) {
 		ann.MustSubmit(smsTo(1, dueAt))
 
 		s.erase(erasure.DataSubject{Account: "ann"}, 4)
+		defer s.wantNoMoreCallbacksWith(acceptance.PhoneNumber(1))()
 		rollBack()
 		later := ann.MustSubmit(smsTo(2, time.Now()))
 		time.Sleep(time.Minute)
