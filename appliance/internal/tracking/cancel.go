@@ -253,7 +253,7 @@ func (t *Tracker) FinishCancellation(ctx context.Context, s *stop.Stop) error {
 		return t.finishCampaign(ctx, s)
 	}
 	for _, id := range s.IDs {
-		if err := t.finishMessage(ctx, s.Account, id); err != nil {
+		if err := t.finishMessage(ctx, s, id); err != nil {
 			return fmt.Errorf("cancel %s: %w", id, err)
 		}
 	}
@@ -261,9 +261,15 @@ func (t *Tracker) FinishCancellation(ctx context.Context, s *stop.Stop) error {
 }
 
 // finishMessage leaves a message that the store lacks to the check before its insert.
-func (t *Tracker) finishMessage(ctx context.Context, accountID string, id message.ID) error {
+func (t *Tracker) finishMessage(ctx context.Context, s *stop.Stop, id message.ID) error {
+	accountID := s.Account
 	r, err := t.cfg.Store.GetEnvelope(ctx, accountID, id)
 	switch {
+	case errors.Is(err, message.ErrNotFound) && s.Copies != nil:
+		// Only its insert will show whether the store has a copy of it.
+		if _, getErr := t.Get(ctx, accountID, id); getErr == nil {
+			return httpapi.ErrStillPending
+		}
 	case err != nil:
 	case r.IsSecondID(): // the stop may not name the original
 		_, err = t.Cancel(ctx, accountID, id)

@@ -2,6 +2,7 @@ package acceptance
 
 import (
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 
+	"forebay/appliance/config"
 	"forebay/appliance/internal/cluster"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv/sim"
@@ -78,6 +80,14 @@ func AwaitProblem(t *testing.T, n *appliancetest.Node, request string, code prob
 		if err == nil || time.Now().After(deadline) {
 			t.Fatalf("%s: got error %v, want %s with %q", request, err, code, want)
 		}
+	}
+}
+
+// BeforeFinalizing starts a new node at the oldest format version, as if it had just been upgraded.
+func BeforeFinalizing(t *testing.T) appliancetest.Option {
+	return func(c *config.Config) {
+		must(t, "create the data directory", os.MkdirAll(c.DataDir, 0o700))
+		must(t, "record the format version", compat.WriteVersion(c.DataDir, compat.Supported().Oldest))
 	}
 }
 

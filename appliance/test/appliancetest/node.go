@@ -119,14 +119,14 @@ func Start(tb testing.TB, options ...Option) *Node {
 // data directory, the account "acme" is kept and gets an additional API key.
 func StartWithConfig(tb testing.TB, c config.Config) *Node {
 	tb.Helper()
-	n := startWithoutAwaitingReady(tb, c)
+	n := StartWithoutAwaitingReady(tb, c)
 	n.waitReady()
 	n.APIKey = n.ensureDefaultAccount()
 	return n
 }
 
-// startWithoutAwaitingReady starts a node without waiting until it is ready.
-func startWithoutAwaitingReady(tb testing.TB, c config.Config) *Node {
+// StartWithoutAwaitingReady starts a node without waiting until it is ready.
+func StartWithoutAwaitingReady(tb testing.TB, c config.Config) *Node {
 	tb.Helper()
 	return launchWithOptions(tb, appliance.Options{Config: c})
 }

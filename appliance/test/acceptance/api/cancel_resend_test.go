@@ -22,8 +22,8 @@ import (
 
 // TestEitherCancelOrAttemptWinsRace cancels messages just as they are about to be sent. Either the
 // cancellation or the attempt wins, never both. If the cancel request gets a 200, the message is
-// never delivered and stays canceled, even after the node is killed. If the request gets a 409, the
-// message is delivered once. Repeating the cancel request gives the same response.
+// never delivered and stays canceled, even after the node is killed. If it meets the attempt, it
+// gets a 202, and afterward a 409. The message is then delivered once.
 func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
@@ -34,7 +34,7 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 		ids, statuses := make([]string, messages), make([]int, messages)
 		// In this table, want is the expected HTTP status of the cancel request. A want of 0 marks
 		// a case in which the cancel request and a delivery attempt happen at the same virtual
-		// time. Either may win that race, so both 200 and 409 are allowed.
+		// time. Either may win that race.
 		timings := []struct {
 			sendAfter, cancelAfter time.Duration
 			want                   int
@@ -42,7 +42,8 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 			{0, 0, 0},
 			{time.Second, time.Second - time.Millisecond, http.StatusOK},
 			{time.Second, time.Second, 0},
-			{time.Second, time.Second + time.Millisecond, http.StatusConflict},
+			{time.Second, time.Second + time.Millisecond, http.StatusAccepted}, // the outcome is not stored yet
+			{time.Second, time.Second + 500*time.Millisecond, http.StatusConflict},
 		}
 		var clients sync.WaitGroup
 		for i := range messages {
@@ -79,10 +80,11 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 			deliveryCount := webhooks.DeliveryCountsByID()[id]
 			v := n.GetMessage(id)
 			switch {
-			case statuses[i] == http.StatusOK && repeatStatus == http.StatusOK && deliveryCount == 0 &&
+			case statuses[i]/100 == 2 && repeatStatus == http.StatusOK && deliveryCount == 0 &&
 				v.Status == "canceled" && v.Final:
 				canceledCount++
-			case statuses[i] == http.StatusConflict && repeatStatus == http.StatusConflict &&
+			case (statuses[i] == http.StatusAccepted || statuses[i] == http.StatusConflict) &&
+				repeatStatus == http.StatusConflict &&
 				strings.Contains(text, `"not_cancelable"`) && deliveryCount == 1 && v.Status == "delivered":
 				tooLateCount++
 			default:
@@ -200,9 +202,7 @@ func checkWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int)
 	}
 }
 
-// TestCancelByReferenceWorksWhileDatabaseIsDown cancels messages during a database outage. Messages
-// still in the WAL must be canceled right away, and must stay canceled. Messages already in the
-// database can be canceled once the database is back.
+// One request during a database outage stops the messages in the WAL and those in the database.
 func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -228,26 +228,23 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 		cancel := func(ref string) (int, string) {
 			return n.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
 		}
-		for range 2 {
-			status, text := cancel("r")
-			if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) ||
-				!strings.Contains(text, `"incomplete":true`) {
-				t.Fatalf("cancel while the store is down: got %d %s, want 2 canceled and incomplete", status, text)
+		for _, ref := range []string{"r", "unheard"} {
+			if status, text := cancel(ref); status != http.StatusAccepted || !strings.Contains(text, `"canceled":0`) {
+				t.Fatalf("cancel %s while the store is down: got %d %s, want 202 and none counted", ref, status, text)
 			}
 		}
-		if status, text := cancel("unheard"); status != http.StatusServiceUnavailable {
-			t.Errorf("cancel a reference that may be in the store: got %d %s, want 503", status, text)
-		}
+
+		time.Sleep(time.Minute)
 		pg.Start()
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		n.WaitForStatus(ids[1], "canceled")
-		n.WaitForStatus(ids[2], "canceled")
+		for _, id := range ids {
+			n.WaitForStatus(id, "canceled")
+		}
 		n.WaitForStatus(otherRefMessageID, "stored")
 		if status, text := cancel("r"); status != http.StatusOK || !strings.Contains(text, `"canceled":3`) ||
 			strings.Contains(text, "incomplete") {
 			t.Errorf("cancel again with the store up: got %d %s, want 3 canceled and not incomplete", status, text)
 		}
-		n.WaitForStatus(ids[0], "canceled")
 		if len(webhooks.AcceptedBodies("/x")) != 0 {
 			t.Error("a canceled message was delivered")
 		}
@@ -255,8 +252,8 @@ func TestCancelByReferenceWorksWhileDatabaseIsDown(t *testing.T) {
 }
 
 // TestCancelByClientRefReachesAllNodes checks that a request to any node cancels the matching
-// messages on all nodes. If a node is unreachable, the response is marked incomplete, and that
-// node's messages can be canceled only after another node has taken over its queue.
+// messages on all nodes. If a node is unreachable, the response is marked incomplete. It is a 202
+// only once another node has taken over that node's queue.
 func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -290,16 +287,17 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 			scheduleMessage(n, "stopped")
 			appliancetest.WaitUntilDrained(t, n.Admin)
 		}
-		checkIncompleteCancel := func(ref string, wantCanceled int) {
+		checkIncompleteCancel := func(ref string, wantStatus, wantCanceled int) {
 			t.Helper()
 			status, text := follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
-			if status != http.StatusOK || !strings.Contains(text, fmt.Sprintf(`"canceled":%d,`, wantCanceled)) ||
+			if status != wantStatus || !strings.Contains(text, fmt.Sprintf(`"canceled":%d,`, wantCanceled)) ||
 				!strings.Contains(text, `"incomplete":true`) {
-				t.Errorf("with a node %s: got %d %s, want %d canceled and incomplete", ref, status, text, wantCanceled)
+				t.Errorf("with a node %s: got %d %s, want %d with %d canceled and incomplete",
+					ref, status, text, wantStatus, wantCanceled)
 			}
 			if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard",
-				""); status != http.StatusServiceUnavailable {
-				t.Errorf("cancel a reference that only the %s node may have: got %d %s, want 503", ref, status, text)
+				""); status != http.StatusAccepted {
+				t.Errorf("cancel a reference that only the %s node may have: got %d %s, want 202", ref, status, text)
 			}
 		}
 
@@ -310,7 +308,7 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 				network.Partition(appliancetest.HostName(nodeID), appliancetest.HostName(lostNodeID))
 			}
 		}
-		checkIncompleteCancel("partitioned", 2)
+		checkIncompleteCancel("partitioned", http.StatusOK, 2)
 		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[lostNodeID]); err == nil ||
 			!strings.Contains(err.Error(), "another node") {
 			t.Errorf("cancel a message of the partitioned node through the admin API: got %v, want an error", err)
@@ -321,6 +319,6 @@ func TestCancelByClientRefReachesAllNodes(t *testing.T) {
 		// with its next heartbeat, and can then cancel the message.
 		c.Stop(lostNodeID)
 		time.Sleep(2 * failover.HeartbeatInterval)
-		checkIncompleteCancel("stopped", 3)
+		checkIncompleteCancel("stopped", http.StatusAccepted, 3)
 	})
 }

@@ -172,9 +172,9 @@ func TestOneRequestStopsCampaignForGood(t *testing.T) {
 	})
 }
 
-// The cancellation misses a message whose attempt is in flight, and is not repeated. A pause would
-// hold that message's retry for 30 seconds, and the account's other retries behind it.
-func TestFinishedMessagesMakeNoLargeCampaign(t *testing.T) {
+// The cancellation meets an attempt in flight, which fails. The account's other retries must not wait
+// behind that message.
+func TestAttemptInFlightIsTheLastAndHoldsUpNoOtherRetry(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -201,7 +201,7 @@ func TestFinishedMessagesMakeNoLargeCampaign(t *testing.T) {
 			time.Sleep(500 * time.Millisecond)
 
 			status, text := n.Request("POST", "/v1/messages/cancel?client_ref="+clientRef, "")
-			if status != http.StatusConflict {
+			if status != http.StatusAccepted {
 				t.Errorf("%s: the cancellation has not met an attempt in flight: %d %s", clientRef, status, text)
 			}
 			time.Sleep(2 * time.Second)
@@ -212,6 +212,9 @@ func TestFinishedMessagesMakeNoLargeCampaign(t *testing.T) {
 				t.Errorf("%s: another person's SMS has had %d attempts, want 2", clientRef, got)
 			}
 			time.Sleep(time.Minute)
+			if got := len(v.requestsFor(missedTo)); got != 1 {
+				t.Errorf("%s: the stopped SMS has had %d attempts, want 1", clientRef, got)
+			}
 		}
 	})
 }
@@ -219,7 +222,7 @@ func TestFinishedMessagesMakeNoLargeCampaign(t *testing.T) {
 // An application's tests may use the same references as its production code.
 func TestTestKeyDoesNotPauseLiveCampaign(t *testing.T) {
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
-		const liveCount, testCount = 30, 150 // a smaller campaign is canceled without a pause
+		const liveCount, testCount = 30, 150
 		v := newSMSVendors(t, "sms", "preset: twilio, per_second: 3")
 		requests := v.countRequests()
 		n := v.assignProviders(appliancetest.Start(t, v.configure))
@@ -243,9 +246,7 @@ func TestTestKeyDoesNotPauseLiveCampaign(t *testing.T) {
 	})
 }
 
-// Canceled messages stay in the WAL, and must not hide the pending ones from the next request. While
-// the requests keep coming, to whichever node, the node that has the messages must leave them to the
-// client. It must finish a campaign that got only one request.
+// One request stops a campaign, whichever node gets it.
 func TestCampaignInAnotherNodesWALIsCanceledWithoutTheStore(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
@@ -256,25 +257,16 @@ func TestCampaignInAnotherNodesWALIsCanceledWithoutTheStore(t *testing.T) {
 		useUnlimitedPlan(t, v.assignProviders(c.Nodes[1]))
 		pg.Stop(pgtest.StopFast)
 		time.Sleep(10 * time.Second)
-		submitCampaign(t, c.Nodes[1], "abandoned", 1100)
-		if got := cancelCampaign(t, c.Nodes[2], "abandoned"); !got.HasMore {
-			t.Fatalf("one request canceled %d messages, and has no more", got.Canceled)
-		}
 		submitCampaign(t, c.Nodes[1], "sale", 2200)
-		for i, want := range []int{1000, 1000, 200, 100} { // the last request is a repeat
-			got := cancelCampaign(t, c.Nodes[uint16(2+i%2)], "sale")
-			if got.Canceled != want || got.HasMore != (want == 1000) || !got.Incomplete {
-				t.Errorf("got %d canceled, has_more %t, incomplete %t; want %d",
-					got.Canceled, got.HasMore, got.Incomplete, want)
-			}
-			if got.HasMore {
-				time.Sleep(20 * time.Second)
-			}
+		status, text := c.Nodes[2].Request("POST", "/v1/messages/cancel?client_ref=sale", "")
+		if status != http.StatusAccepted || !strings.Contains(text, `"canceled":0,"has_more":false`) {
+			t.Fatalf("got %d %s, want 202 with nothing to repeat", status, text)
 		}
+
+		time.Sleep(time.Minute)
 		pg.Start()
 		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
 		c.Nodes[1].WaitForStore()
 		checkCampaignCounts(t, c.Nodes[1], "sale", "2200 sms canceled")
-		checkCampaignCounts(t, c.Nodes[1], "abandoned", "1100 sms canceled")
 	})
 }

@@ -123,7 +123,8 @@ func TestUsageCountsResendsAndStatusReports(t *testing.T) {
 			!strings.Contains(text, `"status":"failed"`) {
 			t.Errorf("the failed original: got %d %s, want it unchanged", status, text)
 		}
-		for path, want := range map[string]int{batch[0].ID.String() + "/cancel": 409, "cancel?client_ref=again": 409} {
+		// The WhatsApp message still awaits its report.
+		for path, want := range map[string]int{batch[0].ID.String() + "/cancel": 409, "cancel?client_ref=again": 202} {
 			if status, text := n.Request("POST", "/v1/messages/"+path, ""); status != want {
 				t.Errorf("POST %s: %d %s, want %d", path, status, text, want)
 			}

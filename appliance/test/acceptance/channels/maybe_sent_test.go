@@ -210,7 +210,7 @@ func TestCancelSaysMaybeSentAfterFailover(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the message is canceled", func() bool {
 			var err error
 			text, err = n.Admin.CancelMessage(t.Context(), id)
-			return err == nil
+			return err == nil && strings.Contains(string(text), `"canceled"`)
 		})
 		if !strings.Contains(string(text), maybeSentField) {
 			t.Errorf("got %s, want maybe_sent", text)
@@ -253,10 +253,10 @@ func TestExpiredMessageSaysMaybeSentAfterKill(t *testing.T) {
 	})
 }
 
-// TestCancelInWALFailsAfterFollowerSentTheMessage isolates a node whose WAL holds a message, until
+// TestCancelLeavesOutcomeOpenAfterFollowerSentTheMessage isolates a node whose WAL holds a message, until
 // the follower has stored and sent the replica. When the node returns, it still has the message in
 // its WAL, and the database is down.
-func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
+func TestCancelLeavesOutcomeOpenAfterFollowerSentTheMessage(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
@@ -276,8 +276,8 @@ func TestCancelInWALFailsAfterFollowerSentTheMessage(t *testing.T) {
 		network.Heal()
 		time.Sleep(time.Minute)
 		if status, text := n.Request("POST", "/v1/messages/"+id+"/cancel",
-			""); status != http.StatusServiceUnavailable {
-			t.Errorf("cancel without the database: got %d %s, want 503", status, text)
+			""); status != http.StatusAccepted || strings.Contains(text, "canceled") {
+			t.Errorf("cancel without the database: got %d %s, want 202", status, text)
 		}
 		pg.Start()
 		n.WaitForStatus(id, "delivered")

@@ -630,8 +630,8 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 			pg.Stop(pgtest.StopImmediate)
 			for _, text := range texts {
 				count++
-				if status, _ := f.postTwilio(path, fmt.Sprint("SM", count), text); status != 503 {
-					t.Fatalf("%s: got %d, want 503", text, status)
+				if status, _ := f.postTwilio(path, fmt.Sprint("SM", count), text); status != 200 {
+					t.Fatalf("%s: got %d, want 200", text, status)
 				}
 			}
 			time.Sleep(20 * time.Second)
@@ -684,9 +684,9 @@ func TestStartFromAnOutageDoesNotLiftALaterStop(t *testing.T) {
 		}
 		reply(1, "SM1", "STOP", 200)
 		pg.Stop(pgtest.StopImmediate)
-		reply(1, "SM2", "START", 503)
-		reply(2, "SM3", "STOP", 503)
-		reply(1, "SM2", "START", 503)
+		reply(1, "SM2", "START", 200)
+		reply(2, "SM3", "STOP", 200)
+		reply(1, "SM2", "START", 200)
 		pg.Start()
 		for _, n := range c.Nodes {
 			n.WaitForStore()

@@ -74,7 +74,7 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 		f, network := newRetryFixture(t), sim.NetworkOf(t)
 		f.Nodes[1].AddEndpoint(f.receiver.URL + "/")
 		first, second := map[string]string{}, map[string]string{}
-		for _, key := range []string{"canceled", "ref", "operator", "event", "sent", "mismatch"} {
+		for _, key := range []string{"canceled", "ref", "operator", "event", "sent", "mismatch", "stopped"} {
 			first[key] = f.submit(1, key, "wait=30").ID
 		}
 		f.pg.Stop(pgtest.StopFast)
@@ -86,14 +86,13 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 				t.Fatalf("%q got no second ID", key)
 			}
 		}
-		f.expect("POST", second["sent"]+"/cancel", 503)
+		f.expect("POST", second["stopped"]+"/cancel", 202)
 		network.Heal()
 		time.Sleep(15 * time.Second)
-		for _, id := range []string{second["sent"], first["unstored"], second["unstored"]} {
-			f.expect("POST", id+"/cancel", 503)
+		for _, id := range []string{second["unstored"], f.submit(2, "only copy").ID} {
+			f.expect("POST", id+"/cancel", 202)
 			f.expect("GET", id, 200, `"status":"accepted"`)
 		}
-		f.expect("POST", f.submit(2, "only copy").ID+"/cancel", 200)
 
 		waited := make(chan appliancetest.SubmitResult, 1)
 		go func() { waited <- f.submit(2, "sent", "wait=30") }()
@@ -103,9 +102,8 @@ func TestSecondIDStandsForItsMessage(t *testing.T) {
 			t.Errorf("Prefer: wait: got %+v, want the second ID with the original's status", r)
 		}
 		f.waitUntilDrained()
-		for _, id := range []string{
-			second["canceled"], second["canceled"], second["event"], first["unstored"], second["unstored"],
-		} {
+		f.expect("GET", first["unstored"], 200, `"status":"canceled"`)
+		for _, id := range []string{second["canceled"], second["canceled"], second["event"], second["unstored"]} {
 			f.expect("POST", id+"/cancel", 200, `"id":"`+id, `"status":"canceled"`)
 		}
 		f.expect("POST", "cancel?client_ref=ref", 200, `"canceled":1,`)
@@ -168,6 +166,7 @@ func TestRetryAndCancelBehindBacklog(t *testing.T) {
 				WHEN (NEW.key LIKE '%blocker%') EXECUTE FUNCTION block();
 			SELECT pg_advisory_lock(7)`)
 		must(t, "block inserts", err)
+		blockedAt := time.Now()
 		for i := range 6 {
 			f.submit(2, fmt.Sprint("blocker", i))
 			time.Sleep(50 * time.Millisecond)
@@ -175,8 +174,7 @@ func TestRetryAndCancelBehindBacklog(t *testing.T) {
 		// Node 1 does not know of the backlog yet, so it accepts and stores a copy.
 		overtaken, stored := f.submit(2, "overtaken").ID, f.submit(1, "overtaken", "wait=1").ID
 		f.expect("GET", overtaken, 200, `"status":"accepted"`)
-		f.expect("POST", overtaken+"/cancel", 200, `"duplicate_of":"`+stored)
-		f.expect("GET", stored, 200, `"status":"canceled"`)
+		f.expect("POST", overtaken+"/cancel", 202)
 
 		waiting := f.submit(2, "waiting").ID
 		time.Sleep(4 * time.Second)
@@ -184,16 +182,20 @@ func TestRetryAndCancelBehindBacklog(t *testing.T) {
 		if r := f.submit(1, "waiting"); r.ID != waiting {
 			t.Errorf("retry of a message in a lagging WAL: got %+v, want %s", r, waiting)
 		}
-		// The cancellation claims the key, so a later retry cannot revive the message.
-		f.expect("POST", waiting+"/cancel", 200)
+		// The stop names the key, so a later retry cannot revive the message.
+		f.expect("POST", waiting+"/cancel", 202)
 		network.Partition(appliancetest.HostName(1), appliancetest.HostName(2))
-		f.expect("GET", f.submit(1, "waiting").ID, 200, `"status":"canceled"`)
+		f.expect("GET", f.submit(1, "waiting", "wait=1").ID, 200, `"status":"canceled"`)
 		network.Heal()
 		_, err = conn.Exec(t.Context(), "SELECT pg_advisory_unlock(7)")
 		must(t, "unblock inserts", err)
+		blockedFor := time.Since(blockedAt)
 		f.waitUntilDrained()
 		f.expect("GET", waiting, 200, `"status":"canceled"`)
-		time.Sleep(time.Until(f.sendAt) + 5*time.Second)
+
+		// The blocked inserts delay their messages by as long as they were blocked.
+		time.Sleep(time.Until(f.sendAt) + blockedFor + time.Second)
+		f.expect("GET", stored, 200, `"status":"canceled"`)
 		if got := f.receiver.AcceptedBodies("/"); len(got) != 6 {
 			t.Errorf("got %q, want only the blockers", got)
 		}

@@ -3,18 +3,15 @@ package channels
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"forebay/appliance/config"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
-	"forebay/wal/compat"
 )
 
 // textWithSegments returns a text that is sent as n segments of UCS-2.
@@ -180,10 +177,7 @@ func TestAccountsOwnRateNeedsFinalizedUpgrade(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := acceptance.NewTenantFixture(t)
-		n := appliancetest.Start(t, f.Configure, func(cfg *config.Config) {
-			must(t, "create the data directory", os.MkdirAll(cfg.DataDir, 0o700))
-			must(t, "record the format version", compat.WriteVersion(cfg.DataDir, compat.V4))
-		})
+		n := appliancetest.Start(t, f.Configure, acceptance.BeforeFinalizing(t))
 		tenant := f.AddTenant(n, "ann", "slow")
 		withRate := strings.Replace(acceptance.TenantSettings("slow", "1"), "{", `{"per_second":1,`, 1)
 

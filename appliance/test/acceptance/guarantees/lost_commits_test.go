@@ -27,8 +27,8 @@ func alertsNamed(t *testing.T, n *appliancetest.Node, name string) []monitor.Ale
 // withNoSilencedAlerts needs a database with pgtest.WithFsync, or database_unsafe always fires.
 func withNoSilencedAlerts(c *config.Config) { c.Alerts.Silenced = nil }
 
-// A person texts STOP just before a failover. Either the STOP survives, or an alert says that it
-// may not have.
+// A person texts STOP just before a failover. The STOP survives in either case, but an alert says if
+// the failover has lost commits.
 func TestFailoverRaisesAlertOnlyIfItLosesCommits(t *testing.T) {
 	testenv.SkipIfShort(t)
 	for _, isSynchronous := range []bool{true, false} {
@@ -56,9 +56,9 @@ func TestFailoverRaisesAlertOnlyIfItLosesCommits(t *testing.T) {
 				pg.FailOver(standby)
 				time.Sleep(failover.Target + 5*time.Second)
 
+				ann.WaitForStatus(ann.MustSubmit(offer), "suppressed")
 				alerts := alertsNamed(t, n, "database_unsafe")
 				if isSynchronous {
-					ann.WaitForStatus(ann.MustSubmit(offer), "suppressed")
 					if len(alerts) > 0 {
 						t.Errorf("got the alerts %+v, want none", alerts)
 					}
@@ -70,7 +70,6 @@ func TestFailoverRaisesAlertOnlyIfItLosesCommits(t *testing.T) {
 				if len(alerts) != 1 || alerts[0].Severity != "warning" || !strings.Contains(alerts[0].Summary, want) {
 					t.Errorf("got the alerts %+v, want a warning with %q", alerts, want)
 				}
-				ann.WaitForStatus(ann.MustSubmit(offer), "sent") // the STOP was really lost
 			})
 		})
 	}

@@ -205,7 +205,8 @@ func TestAdoptionNamesTheAccountWhoseStopsAreLost(t *testing.T) {
 		ann, eve := f.AddTenant(n, "ann", "plain"), f.AddTenant(n, "eve", "plain")
 		restart := func(c config.Config) {
 			must(t, "stop", n.Stop())
-			n = appliancetest.StartWithConfig(t, c)
+			n = appliancetest.StartWithoutAwaitingReady(t, c) // the test's own memory exceeds a small limit
+			time.Sleep(failover.Target)
 			ann, eve = ann.Through(n), eve.Through(n)
 		}
 		request := func(c acceptance.TenantClient, method, path, body string, header ...string) {
@@ -214,7 +215,7 @@ func TestAdoptionNamesTheAccountWhoseStopsAreLost(t *testing.T) {
 			}
 		}
 
-		dueAt := time.Now().Add(12 * time.Minute)
+		dueAt := time.Now().Add(13 * time.Minute)
 		sale := map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(1), "body": "Sale", "send_at": dueAt}
 		ofAnn, ofEve := ann.MustSubmit(sale), eve.MustSubmit(sale)
 		appliancetest.WaitUntilDrained(t, n.Admin)

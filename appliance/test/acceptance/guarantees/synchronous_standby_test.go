@@ -11,14 +11,14 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// A cancellation times out while its commit waits for the standby, which makes it visible on the
-// primary alone. The failover undoes it, so no repeat may get 200 before then.
+// Without the journal, a cancellation times out while its commit waits for the standby, which makes it
+// visible on the primary alone. The failover undoes it, so no repeat may get 200 before then.
 func TestAcknowledgedCancellationSurvivesFailover(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, r := pgtest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t,
-			appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+			appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks, acceptance.BeforeFinalizing(t))
 		later := map[string]any{"send_at": time.Now().Add(time.Minute)}
 		id, control := acceptance.SubmitWebhook(n, r.URL+"/", later), acceptance.SubmitWebhook(n, r.URL+"/", later)
 		appliancetest.WaitUntilDrained(t, n.Admin)
@@ -46,12 +46,13 @@ func TestAcknowledgedCancellationSurvivesFailover(t *testing.T) {
 	})
 }
 
-// While no standby confirms a commit, a request must fail even if it has nothing left to change.
+// Without the journal, and while no standby confirms a commit, a request must fail even if it has
+// nothing left to change.
 func TestRepeatedRequestsWaitForSynchronousStandby(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, f := pgtest.StartPostgres(t), acceptance.NewTenantFixture(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), f.Configure)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), f.Configure, acceptance.BeforeFinalizing(t))
 		replyURL := f.AddTenant(n, "ann", "sms").Set("sms", "1").ReplyURL
 		id := acceptance.SubmitWebhook(n, f.Receiver.URL+"/",
 			map[string]any{"client_ref": "r", "send_at": time.Now().Add(time.Hour)})
