@@ -78,6 +78,8 @@ func (s *Service) BeforeAttempt(ctx context.Context, r *message.Record) (message
 		return r.State, errBeingCanceled
 	case m.Cancellation != nil:
 		return r.AsCanceled(), nil // the sweep erases it, if need be
+	case s.isolation.isRecent():
+		return r.State, errRejoining
 	case !r.Channel.UsesSuppressionList() || r.Test:
 		return r.State, nil
 	case m.ListPosition == 0 && s.hasLeader():

@@ -4,6 +4,7 @@
 //	service.go   recording stops (rule 1)
 //	cutoff.go    where a cancellation by reference or account ends
 //	check.go     the checks before an insert and before an attempt (rules 2 and 5)
+//	isolation.go holding attempts until a node that was isolated has caught up
 //	lists.go     changing suppression lists
 //	keywords.go  the SMS replies STOP and START
 //	senders.go   finding the accounts that a STOP concerns
@@ -95,9 +96,10 @@ type Service struct {
 	unrecorded backlog // stops that are in the store, and wait for a quorum
 	unstored   backlog // open STOPs that are in neither the journal nor the store
 
-	server   serverWatch
-	followed atomic.Pointer[sink.StopPositions] // as this node has last seen them
-	finished atomic.Uint64                      // see stop.Add
+	isolation isolation
+	server    serverWatch
+	followed  atomic.Pointer[sink.StopPositions] // as this node has last seen them
+	finished  atomic.Uint64                      // see stop.Add
 }
 
 // New returns a Service. Call Run and RunSweeps.
@@ -120,6 +122,9 @@ func (s *Service) Run(ctx context.Context) error {
 			return retry.RunPeriodically(ctx, 0, failover.HeartbeatInterval, func() { step(ctx) })
 		})
 	}
+	loops.Go(func() error {
+		return retry.RunPeriodically(ctx, 0, isolationCheckInterval, func() { s.watchIsolation(ctx) })
+	})
 	return loops.Wait()
 }
 
