@@ -317,8 +317,8 @@ func (a *actor) observe(response apiResponse) messageView {
 
 	a.record(func(h *swarmHistory) {
 		for _, m := range slices.Concat([]messageView{view}, view.Deliveries, page.Data) {
-			// A second ID shows the original's state, except in lists.
-			if m.ID != "" && !m.is("duplicate") {
+			// A cancellation's 202 may have only the ID. A second ID shows the original's state, except in lists.
+			if m.Status != "" && !m.is("duplicate") {
 				m.ID = cmp.Or(m.DuplicateOf, m.ID)
 				h.lookups = append(h.lookups, lookup{response.period, m})
 			}
