@@ -34,7 +34,13 @@ func (d *Dispatcher) checkStops(
 	ctx context.Context, delivery *sink.Delivery,
 ) (c sink.DeliveryChange, isForbidden bool) {
 	state, err := d.cfg.Stops.BeforeAttempt(ctx, &delivery.Record)
-	if err != nil {
+	isExpired := !delivery.ExpiresAt.IsZero() && !time.Now().Before(delivery.ExpiresAt)
+	switch {
+	case err != nil && isExpired: // a deferral would be due at once
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		return d.changeForExpiryLocked(delivery), true
+	case err != nil:
 		return newDeferral(delivery, sink.HoldReasonRetry, maxPause+d.jitter.Below(maxPause)), true
 	}
 	return sink.DeliveryChange{Delivery: delivery, State: state}, !state.Status.IsPending()

@@ -249,6 +249,22 @@ func TestMessageThatCannotBeCheckedWaitsAlone(t *testing.T) {
 	})
 }
 
+func TestMessageThatCannotBeCheckedExpiresAtOnce(t *testing.T) {
+	runWithStops(t, dispatch.ChannelSettings{}, func(t *testing.T, f *stopsFixture) {
+		f.stops.set("unknown", cannotBeChecked)
+		time.Sleep(100 * time.Millisecond) // out of step with the search for expired messages
+		email := newEmail("a", "x.test", 0)
+		email.ClientRef, email.TTL = "unknown", 100*time.Millisecond
+		f.queue.insert(true, email)
+		time.Sleep(700 * time.Millisecond)
+
+		f.wantCount(t, message.Expired, 1)
+		if n := f.stops.checkCount.Load(); n != 2 {
+			t.Errorf("the message was checked %d times, want once before its TTL and once after", n)
+		}
+	})
+}
+
 func TestSlowCheckDelaysItsSubqueueBySecondAndEnds(t *testing.T) {
 	runWithStops(t, dispatch.ChannelSettings{}, func(t *testing.T, f *stopsFixture) {
 		f.stops.set("slow", takesLongToCheck)
