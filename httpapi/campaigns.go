@@ -4,11 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"time"
+	"unicode/utf8"
 
+	"forebay/httpapi/payload"
 	"forebay/wal/message"
 )
 
@@ -103,8 +104,8 @@ func (a *API) cancelByRef(req *apiRequest) error {
 	return req.writeJSONWithStatus(resp.Status(), resp)
 }
 
-// Cancel stops a campaign, and cancels up to about 10,000 of its pending messages. It succeeds if at
-// least one message is canceled, now or earlier, or if the campaign is stopped and the outcome open.
+// Cancel stops a campaign, and cancels up to about 10,000 of its pending messages. It succeeds if
+// a message is canceled, now or earlier, or if the campaign is stopped and the outcome is open.
 func (c Campaigns) Cancel(
 	ctx context.Context, rawQuery string, view func(*message.Record) MessageView,
 ) (CancelResponse, error) {
@@ -116,22 +117,28 @@ func (c Campaigns) Cancel(
 	ctx, cancel := outlive(ctx, maxAbandonedCancelDuration)
 	defer cancel()
 
-	startedAt, resultErr := time.Now(), message.ErrNotFound
+	// While no message is found, each meaning of the parameter is stopped, because a search that has
+	// failed cannot tell which is meant.
+	startedAt, result, resultErr := time.Now(), CancelResponse{}, message.ErrNotFound
 	for _, ref := range refs {
+		if utf8.RuneCountInString(ref) > payload.MaxClientRefLength {
+			continue
+		}
+
 		cancellation := cancellation{Campaigns: c, view: view, startedAt: startedAt,
 			isHandled: map[message.ID]bool{}, isMaybeSent: map[message.ID]bool{}}
 		cancellation.run(ctx, ref)
 		resp, err := cancellation.result()
-		if cancellation.hasFoundAny() || len(refs) == 1 {
+		if cancellation.hasFoundAny() {
 			return resp, err
 		}
 
-		// Without a message, a stop of this meaning does not show that the campaign is stopped.
-		if cancellation.err != nil && errors.Is(resultErr, message.ErrNotFound) {
-			resultErr = fmt.Errorf("cancel messages: %w", cancellation.err)
+		hasFailed := resultErr != nil && !errors.Is(resultErr, message.ErrNotFound)
+		if !hasFailed && !errors.Is(err, message.ErrNotFound) {
+			result, resultErr = resp, err
 		}
 	}
-	return CancelResponse{}, resultErr
+	return result, resultErr
 }
 
 // outlive returns a context that is canceled d after parent.

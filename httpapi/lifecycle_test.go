@@ -438,6 +438,9 @@ func TestCancelByClientRefAcknowledgesOnlyWhatIsStopped(t *testing.T) {
 			{"unheard", nil, silent, nil, 202, incomplete},
 			{"unheard", unrecorded, silent, nil, 503, "unavailable"},
 			{"a+b", nil, silent, nil, 202, incomplete},
+			{"c+d", nil, silent, nil, 202, incomplete},
+			{"c+d", unrecorded, silent, nil, 503, "unavailable"},
+			{strings.Repeat("x", 101), ErrTooManyStops, nil, nil, 404, "not_found"},
 		} {
 			lifecycle.recordErr, lifecycle.findErr, lifecycle.err = test.recordErr, test.findErr, test.cancelErr
 			rec := f.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")

@@ -374,8 +374,8 @@ func toProblem(err error) *problem.Problem {
 	case errors.Is(err, httpapi.ErrNotCancelable):
 		p = problem.New(problem.NotCancelable, "the message has already finished")
 	case errors.Is(err, httpapi.ErrStillPending):
-		p.Detail = "the message may still be sent, and the cancellation cannot be recorded without " +
-			"a quorum or before the upgrade is finalized, so repeat the request"
+		p.Detail = "the message may still be sent, and the cancellation cannot be recorded " +
+			"without a quorum or before the upgrade is finalized, so repeat the request"
 	case errors.Is(err, httpapi.ErrTooManyStops):
 		p = problem.New(problem.RateLimited, "too many recent cancellations are still being "+
 			"applied").WithRetryAfter(unavailableRetryAfter)

@@ -20,7 +20,7 @@ import (
 // of Unicode characters.
 const (
 	maxWhatsAppBodyLength  = 4096
-	maxClientRefLength     = 100
+	MaxClientRefLength     = 100
 	maxMetadataPairs       = 16
 	maxMetadataKeyLength   = 64
 	maxMetadataValueLength = 512
@@ -104,8 +104,8 @@ func validate(
 
 	v.checkPriority(m, submitted)
 	v.checkSchedule(m, submitted, now)
-	if exceedsRuneCount(m.ClientRef, maxClientRefLength) {
-		v.addErrorf("#/client_ref", "must have at most %d characters", maxClientRefLength)
+	if exceedsRuneCount(m.ClientRef, MaxClientRefLength) {
+		v.addErrorf("#/client_ref", "must have at most %d characters", MaxClientRefLength)
 	}
 	v.checkMetadata(m, submitted)
 	v.checkIdempotencyKey(m, submitted)

@@ -1,11 +1,15 @@
 package stop
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
 	"forebay/wal/message"
 )
+
+// ErrNotRecorded means that the cluster has no quorum, or that its upgrade is not finalized.
+var ErrNotRecorded = fmt.Errorf("the journal of stops cannot be written: %w", message.ErrUnavailable)
 
 // Stop is one entry of the journal. At most one of IDs, Cutoff, Entries, Open, Start and Forget is
 // set. A stop with none has no effect: its content was erased, already lifted, or a repeated START.
@@ -78,6 +82,17 @@ type ListChange struct {
 type Sender struct {
 	Provider    string `json:"provider"`
 	PhoneNumber string `json:"phone_number"` // in E.164 format
+}
+
+// Keyword is the SMS reply STOP or START. Providers repeat their requests. In doubt, the person
+// stays opted out: every STOP applies, but a START applies only once, and only to the STOPs that
+// were received before it.
+type Keyword struct {
+	Sender Sender
+	// Owner is the account to whose own number the person has written, and the only one that the
+	// keyword concerns. It is empty for a shared number.
+	Owner      string
+	ReceivedAt time.Time
 }
 
 // Start is the keyword START. It lifts the sender's STOPs up to Stop.At.

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"forebay/appliance/internal/stops"
+	"forebay/httpapi"
 	"forebay/raftstate/stop"
 	"forebay/sink"
 	"forebay/sink/retry"
@@ -38,10 +38,10 @@ func (e *Eraser) record(ctx context.Context, entry stop.Stop) error {
 	deadline := time.Now().Add(fullJournalTimeout)
 	for {
 		err := e.cfg.Stops.Record(ctx, entry)
-		if err == nil || errors.Is(err, stops.ErrNotRecorded) {
+		if err == nil || errors.Is(err, stop.ErrNotRecorded) {
 			return nil
 		}
-		if !errors.Is(err, stops.ErrFull) || !time.Now().Before(deadline) || retry.Sleep(ctx, time.Second) != nil {
+		if !errors.Is(err, httpapi.ErrTooManyStops) || !time.Now().Before(deadline) || retry.Sleep(ctx, time.Second) != nil {
 			return fmt.Errorf("record erasure: %w", err)
 		}
 	}

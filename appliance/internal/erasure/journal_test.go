@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/internal/stops"
+	"forebay/httpapi"
 	"forebay/raftstate/stop"
 	"forebay/wal/message"
 )
@@ -34,9 +34,9 @@ func TestErasureWaitsForRoomInJournalButNotForQuorum(t *testing.T) {
 		err, wantErr       error
 		failsFor, wantTook time.Duration
 	}{
-		"full for a while": {stops.ErrFull, nil, time.Minute, time.Minute},
-		"full for long":    {stops.ErrFull, stops.ErrFull, time.Hour, fullJournalTimeout},
-		"no quorum":        {stops.ErrNotRecorded, nil, time.Hour, 0},
+		"full for a while": {httpapi.ErrTooManyStops, nil, time.Minute, time.Minute},
+		"full for long":    {httpapi.ErrTooManyStops, httpapi.ErrTooManyStops, time.Hour, fullJournalTimeout},
+		"no quorum":        {stop.ErrNotRecorded, nil, time.Hour, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"forebay/raftstate/stop"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -169,7 +170,7 @@ func (s *Service) isLifted(ctx context.Context, change stop.ListChange, serverID
 
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	entries, err := FindEntries(ctx, s.cfg.Store, change.Account, change.Address)
+	entries, err := sink.FindSuppressions(ctx, s.cfg.Store, change.Account, change.Address)
 	return err == nil && isSameServer() && !slices.ContainsFunc(entries, func(e message.Suppression) bool {
 		return e.Scope == change.Scope && e.Provider == change.Provider
 	})

@@ -3,7 +3,6 @@ package stops
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -114,7 +113,7 @@ func (s *Service) applyLists(ctx context.Context, r message.Record, position uin
 
 	r.RecipientStates = slices.Clone(r.RecipientStates)
 	for _, address := range r.NormalizedRecipients() {
-		entries, err := FindEntries(ctx, s.cfg.Store, r.Account, address)
+		entries, err := sink.FindSuppressions(ctx, s.cfg.Store, r.Account, address)
 		if err != nil {
 			return r.State, err
 		}
@@ -125,18 +124,4 @@ func (s *Service) applyLists(ctx context.Context, r message.Record, position uin
 		}
 	}
 	return r.State, nil
-}
-
-// FindEntries returns all entries of a normalized address in an account's suppression list.
-func FindEntries(ctx context.Context, store sink.Store, account, address string) ([]message.Suppression, error) {
-	for limit := 8; ; limit *= 2 {
-		entries, err := store.ListSuppressions(ctx, account, address, limit)
-		if err != nil {
-			return nil, fmt.Errorf("read suppression list: %w", err)
-		}
-		entries = slices.DeleteFunc(entries, func(e message.Suppression) bool { return e.Address != address })
-		if len(entries) < limit {
-			return entries, nil
-		}
-	}
 }

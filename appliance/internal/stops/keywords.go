@@ -11,26 +11,15 @@ import (
 	"forebay/wal/message"
 )
 
-// Keyword is the SMS reply STOP or START. Providers repeat their requests. In doubt, the person
-// stays opted out: every STOP applies, but a START applies only once, and only to the STOPs that
-// were received before it.
-type Keyword struct {
-	Sender stop.Sender
-	// Owner is the account to whose own number the person has written, and the only one that the
-	// keyword concerns. It is empty for a shared number.
-	Owner      string
-	ReceivedAt time.Time
-}
-
-// asOpenStop returns a stop that shares no memory with the keyword's request, which it may outlive.
-func (k Keyword) asOpenStop() stop.Stop {
+// openStop returns a stop that shares no memory with the keyword's request, which it may outlive.
+func openStop(k stop.Keyword) stop.Stop {
 	sender := stop.Sender{Provider: strings.Clone(k.Sender.Provider), PhoneNumber: strings.Clone(k.Sender.PhoneNumber)}
 	return stamped(stop.Stop{At: k.ReceivedAt, Account: strings.Clone(k.Owner), Open: &sender})
 }
 
 // Start removes the entries that the sender's STOPs have added. key identifies the reply, whose
 // repeats are ignored for keyTTL.
-func (s *Service) Start(ctx context.Context, k Keyword, key string, keyTTL time.Duration) error {
+func (s *Service) Start(ctx context.Context, k stop.Keyword, key string, keyTTL time.Duration) error {
 	err := s.changeLists(ctx, stop.Stop{At: k.ReceivedAt, Account: k.Owner,
 		Start: &stop.Start{Sender: k.Sender, Key: key, KeyTTL: keyTTL}})
 	if err == nil {
@@ -44,8 +33,8 @@ func (s *Service) Start(ctx context.Context, k Keyword, key string, keyTTL time.
 // Stop blocks the SMS of the number's owner, or else of every account that has written to the person
 // through the provider. After an error, this node keeps trying, because most outages last longer
 // than Twilio's retries.
-func (s *Service) Stop(ctx context.Context, k Keyword) error {
-	open := k.asOpenStop()
+func (s *Service) Stop(ctx context.Context, k stop.Keyword) error {
+	open := openStop(k)
 	if s.stopKnownSenders(ctx, &open) {
 		return nil
 	}
@@ -58,8 +47,8 @@ func (s *Service) Stop(ctx context.Context, k Keyword) error {
 }
 
 // StopLater is like Stop, but returns at once. It does nothing if too many STOPs wait already.
-func (s *Service) StopLater(k Keyword) {
-	open := k.asOpenStop()
+func (s *Service) StopLater(k stop.Keyword) {
+	open := openStop(k)
 	open.IsLate = true
 	s.unstored.add(open, "")
 }

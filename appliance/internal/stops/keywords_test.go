@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/raftstate/stop"
 	"forebay/wal/message"
 )
 
@@ -168,5 +169,49 @@ func TestInventedKeywordsDelayNoOtherAccount(t *testing.T) {
 			t.Errorf("another account's STOP took %v, want at most 1s", took)
 		}
 		f.checkListed("[ann:n]")
+	})
+}
+
+// fillShare records cancellations of an account until there is no room for any stop.
+func (f *fixture) fillShare(account string) {
+	for _, count := range []int{stop.MaxEntries, 30, 1} {
+		for err := error(nil); err == nil; {
+			entry := stop.Stop{Account: account}
+			for range count {
+				entry.IDs = append(entry.IDs, message.RandomID(time.Now(), 1, message.Normal))
+			}
+			err = f.Record(f.t.Context(), entry)
+		}
+	}
+}
+
+func TestStopThatFindsItsShareFullIsRecordedLater(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		f.fillShare("eve")
+		f.must(f.Stop(t.Context(), keyword("n", phone, "eve")))
+		f.checkListed("[eve:n]")
+
+		time.Sleep(2 * time.Minute)
+		f.loseCommits()
+		f.checkAttempt(f.newSMS("eve", phone), message.Suppressed)
+	})
+}
+
+func TestStartIsNotAcknowledgedIfAnOpenStopWouldUndoIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		f.store.isDown.Store(true)
+		f.must(f.Stop(t.Context(), keyword("n", phone, "ann")))
+		f.store.isDown.Store(false)
+		f.fillShare("ann")
+
+		k := keyword("n", phone, "ann")
+		if err := f.start(k); err == nil {
+			t.Error("a START that cannot be recorded succeeded")
+		}
+		time.Sleep(2 * time.Minute)
+		f.must(f.start(k))
+		f.checkAttempt(f.newSMS("ann", phone), message.Queued)
 	})
 }

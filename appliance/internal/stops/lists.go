@@ -72,11 +72,29 @@ func (s *Service) changeLists(ctx context.Context, entry stop.Stop) error {
 		return nil
 	}
 
+	if s.mayBeUndone(&entry) {
+		return recordErr
+	}
 	if err := s.writeToStore(ctx, &entry); err != nil {
 		return fmt.Errorf("change suppression list: %w", err)
 	}
 	s.recordLater(entry, recordErr)
 	return nil
+}
+
+// mayBeUndone reports whether entry is a lift that the next attempt would take back, unless it is
+// recorded: an open STOP of the person would add its entry again.
+func (s *Service) mayBeUndone(entry *stop.Stop) bool {
+	hasOpenStop := func(address string) bool {
+		sms := message.Message{Account: entry.Account, To: address, Channel: message.ChannelHTTP}
+		return len(s.match(&message.Record{Message: sms}).Open) > 0
+	}
+	if entry.Start != nil {
+		return hasOpenStop(entry.Start.Sender.PhoneNumber)
+	}
+	return entry.IsLift() && slices.ContainsFunc(entry.Entries, func(e stop.ListChange) bool {
+		return hasOpenStop(e.Address)
+	})
 }
 
 // awaitEffects lets a client find its change in the list and in its messages. The change is recorded,

@@ -45,15 +45,6 @@ import (
 // up on its request.
 const recordTimeout = 5 * time.Second
 
-// The errors of Record.
-var (
-	// ErrNotRecorded means that the cluster has no quorum, or that its upgrade is not finalized.
-	ErrNotRecorded = fmt.Errorf("the journal of stops cannot be written: %w", message.ErrUnavailable)
-	// ErrFull means that the account's share of the journal is full of stops that the store has
-	// yet to finish.
-	ErrFull = httpapi.ErrTooManyStops
-)
-
 // Config configures a Service. All fields are required.
 type Config struct {
 	Node       uint16
@@ -93,7 +84,7 @@ type Service struct {
 	ownStops   *coalesce.Batcher[message.Suppression]
 	writeSlots fairshare.Pool // see writeToStore
 
-	unrecorded backlog // stops that are in the store, and wait for a quorum
+	unrecorded backlog // stops that are in the store, and wait for a quorum or for room
 	unstored   backlog // open STOPs that are in neither the journal nor the store
 
 	isolation isolation
@@ -131,8 +122,8 @@ func (s *Service) Run(ctx context.Context) error {
 // Record adds a cancellation or an erasure to the journal, and returns once the reachable nodes
 // have it. It sets the stop's Nonce, and its At if that is zero.
 //
-// After ErrNotRecorded, the caller must apply the stop to the store. This node then records it when
-// the quorum returns.
+// After stop.ErrNotRecorded, the caller must apply the stop to the store. This node then records it when
+// the quorum returns. The error is httpapi.ErrTooManyStops if the account's share is full.
 func (s *Service) Record(ctx context.Context, entry stop.Stop) error {
 	entry = stamped(entry)
 	_, err := s.record(ctx, entry)
@@ -166,14 +157,14 @@ func (s *Service) record(ctx context.Context, entries ...stop.Stop) (position ui
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout)
 	defer cancel()
 	if err := s.additions.Do(ctx, entries[0].Account, additions...); err != nil {
-		if !errors.Is(err, ErrNotRecorded) {
-			err = fmt.Errorf("%w: %w", ErrNotRecorded, err)
+		if !errors.Is(err, stop.ErrNotRecorded) {
+			err = fmt.Errorf("%w: %w", stop.ErrNotRecorded, err)
 		}
 		return 0, err
 	}
 
 	if slices.ContainsFunc(additions, func(a *addition) bool { return a.position == 0 }) {
-		return 0, ErrFull
+		return 0, httpapi.ErrTooManyStops
 	}
 	return additions[len(additions)-1].position, nil
 }
@@ -190,7 +181,7 @@ func (s *Service) addBatch(ctx context.Context, additions []*addition) error {
 		return errNotFinalized
 	case err != nil:
 		// err is not wrapped, because its advice is for those who change accounts.
-		return fmt.Errorf("%w: %v", ErrNotRecorded, err)
+		return fmt.Errorf("%w: %v", stop.ErrNotRecorded, err)
 	}
 
 	for i, position := range positions {
@@ -199,16 +190,18 @@ func (s *Service) addBatch(ctx context.Context, additions []*addition) error {
 	return nil
 }
 
-var errNotFinalized = fmt.Errorf("%w: the upgrade is not finalized", ErrNotRecorded)
+var errNotFinalized = fmt.Errorf("%w: the upgrade is not finalized", stop.ErrNotRecorded)
 
-// recordLater keeps a stop for which record has returned err, if waiting for a quorum can help.
+// recordLater keeps a stop for which record has returned err, if waiting can help. A cancellation
+// that finds its share full is rejected, but an opt-out never is.
 func (s *Service) recordLater(entry stop.Stop, err error) {
-	if !errors.Is(err, ErrNotRecorded) || errors.Is(err, errNotFinalized) || entry.IsLift() {
+	isRejected := errors.Is(err, httpapi.ErrTooManyStops) && len(entry.Entries) == 0
+	if err == nil || isRejected || errors.Is(err, errNotFinalized) || entry.IsLift() {
 		return
 	}
 	entry.IsLate = len(entry.Entries) > 0
 	if !s.unrecorded.add(entry, s.cfg.Store.Health().ServerID) {
-		s.cfg.Logger.Debug("Too many stops wait for a quorum, so only the store has this one.")
+		s.cfg.Logger.Debug("Too many stops wait for the journal, so only the store has this one.")
 	}
 }
 

@@ -206,12 +206,12 @@ func (f *fixture) greet(account, to string) {
 	f.insert(r)
 }
 
-func keyword(provider, from, owner string) Keyword {
+func keyword(provider, from, owner string) stop.Keyword {
 	time.Sleep(time.Millisecond)
-	return Keyword{Sender: stop.Sender{Provider: provider, PhoneNumber: from}, Owner: owner, ReceivedAt: time.Now()}
+	return stop.Keyword{Sender: stop.Sender{Provider: provider, PhoneNumber: from}, Owner: owner, ReceivedAt: time.Now()}
 }
 
-func (f *fixture) start(k Keyword) error {
+func (f *fixture) start(k stop.Keyword) error {
 	return f.Start(f.t.Context(), k, fmt.Sprint(k), time.Hour)
 }
 

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"forebay/appliance/internal/stops"
 	"forebay/httpapi"
 	"forebay/raftstate/stop"
 	"forebay/sink"
@@ -38,7 +37,7 @@ func (t *Tracker) Cancel(ctx context.Context, accountID string, id message.ID) (
 	}
 
 	recordErr := t.cfg.Stops.Record(ctx, t.newStop(accountID, id, &found))
-	if errors.Is(recordErr, stops.ErrFull) {
+	if errors.Is(recordErr, httpapi.ErrTooManyStops) {
 		return found, recordErr
 	}
 
@@ -271,16 +270,24 @@ func (t *Tracker) finishMessage(ctx context.Context, s *stop.Stop, id message.ID
 			return httpapi.ErrStillPending
 		}
 	case err != nil:
-	case r.IsSecondID(): // the stop may not name the original
-		_, err = t.Cancel(ctx, accountID, id)
-	case r.Status.IsPending(), r.IsEvent(), r.HasFallback:
-		_, err = t.CancelStored(ctx, accountID, id)
-	}
-
-	for _, harmless := range []error{message.ErrNotFound, httpapi.ErrNotCancelable, httpapi.ErrCancelPending} {
-		if errors.Is(err, harmless) {
+	case r.Status.IsPending(), r.IsEvent(), r.HasFallback, r.IsSecondID():
+		if r.IsSecondID() { // the stop may not name the original
+			_ = t.cfg.Stops.Record(ctx, stop.Stop{Account: r.Account, IDs: []message.ID{r.DuplicateOf}})
+		}
+		r, err = t.CancelStored(ctx, accountID, id)
+		if errors.Is(err, httpapi.ErrStillPending) && !r.ID.IsZero() &&
+			!isWaiting(r) && !slices.ContainsFunc(r.Deliveries, isWaiting) {
 			return nil
 		}
 	}
+
+	if errors.Is(err, message.ErrNotFound) || errors.Is(err, httpapi.ErrNotCancelable) {
+		return nil
+	}
 	return err
 }
+
+// isWaiting reports whether the sweep must cancel a message. One with the status sending is left to
+// the check before its next attempt. It keeps that status after a crash for as long as its account is
+// suspended, and no account's stops could be finished meanwhile.
+func isWaiting(r message.Record) bool { return r.Status.IsPending() && r.Status != message.Sending }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 
-	"forebay/appliance/internal/stops"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -100,7 +99,7 @@ func (t *Tracker) findSuppressions(
 	if err := t.cfg.Stops.AwaitLists(ctx); err != nil {
 		return nil, err
 	}
-	return stops.FindEntries(ctx, t.cfg.Store, account, address)
+	return sink.FindSuppressions(ctx, t.cfg.Store, account, address)
 }
 
 func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {

@@ -61,8 +61,8 @@
 //	x "head"                        → the Checkpoint
 //	x "paused"                      → when delivery was paused (Unix ns); absent unless paused
 //	x "released"                    → the last interruption; present only after a clean shutdown
-//	x "stoplists", x "stopmessages" → one of sink.StopPositions (8 bytes) · cluster ID; from format
-//	                                  version 5 on
+//	x "stoplists", x "stopmessages" → one of sink.StopPositions (8 bytes) · cluster ID; from
+//	                                  format version 5 on
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of

@@ -59,7 +59,7 @@ func Salvage(ctx context.Context, corruptDir, dir string) error {
 		}
 		err = s.update(ctx, "salvage", func(w *writer) error {
 			w.setKey(deliveryPausedKey, encodePauseTime())
-			w.delete(listsPositionKey, messagesPositionKey) // their effects may be among the lost keys
+			w.delete(listsPositionKey, messagesPositionKey) // their effects may be lost
 			return cmp.Or(rebuildIndexes(ctx, w), rebuildStopIndex(ctx, w))
 		})
 		return errors.Join(err, s.Close())

@@ -350,7 +350,8 @@ func (w *writer) liftStop(ctx context.Context, optIn *sink.OptIn) error {
 	var owners []string
 	prefix := stopKey(optIn.Provider, optIn.PhoneNumber, "")
 	for item := range scanPrefix(ctx, w.txn, prefix, nil) {
-		if owner := string(item.Key()[len(prefix):]); optIn.Account == "" || owner == optIn.Account {
+		owner := string(item.Key()[len(prefix):])
+		if optIn.Account == "" || owner == optIn.Account {
 			owners = append(owners, owner)
 		}
 	}

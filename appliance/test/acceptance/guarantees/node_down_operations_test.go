@@ -43,7 +43,8 @@ func TestAccountCancellationCoversMessagesOfDeadNode(t *testing.T) {
 				canceledCount++
 			}
 		}
-		if err != nil || canceledCount == 0 || resp.Canceled != canceledCount || !strings.Contains(resp.Warning, "[3]") {
+		if err != nil || canceledCount == 0 || resp.Canceled != canceledCount ||
+			!strings.Contains(resp.Warning, "[3]") {
 			t.Errorf("got %+v, %v; want %d canceled and a warning about node 3", resp, err, canceledCount)
 		}
 
