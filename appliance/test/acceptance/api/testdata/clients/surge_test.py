@@ -6,6 +6,7 @@ import queue
 import threading
 import unittest
 from time import sleep as real_sleep
+from types import SimpleNamespace
 from unittest import mock
 
 from forebay import Forebay, ForebayError
@@ -47,7 +48,7 @@ class SurgeTest(unittest.TestCase):
             raise ForebayError("timed out")
         if seconds:
             raise problem_error({"status": 429, "code": "rate_limited", "retry_after_seconds": seconds})
-        return parse(b'{"id":"a","status":"accepted"}'), {}
+        return parse(b'{"id":"a","status":"accepted"}'), SimpleNamespace(status=202, headers={})
 
     def reject_first(self, seconds):
         return lambda: seconds if self.requests == 1 else 0
