@@ -72,8 +72,13 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 				_, err := admin.Erase(ctx, erasure.DataSubject{To: to})
 				return err
 			}
-			for node = nextNode(node); c.callAdmin(ctx, node, erase) != nil; node = nextNode(node) {
-				if !sleep(ctx, erasureInterval) {
+			// The last attempt follows the end of the workload, when the cluster is healthy. A run
+			// can have too little time after its fault for an attempt at the usual interval.
+			for isLast := false; ; isLast = !sleep(ctx, erasureInterval) {
+				if node = nextNode(node); c.callAdmin(context.WithoutCancel(ctx), node, erase) == nil {
+					break
+				}
+				if isLast {
 					return
 				}
 			}
