@@ -226,7 +226,8 @@ export interface paths {
          *     While a cluster has no quorum, and until an upgrade from 0.9.0 is finalized, a request stops only the messages that
          *     it counts, and its 200 has `incomplete` if any may remain.
          *
-         *     An unescaped `+` is interpreted as a plus sign first, and as a space if no message matches.
+         *     An unescaped `+` is interpreted as a plus sign first, and as a space if no message is found. While the database
+         *     is down, both meanings are stopped.
          */
         post: operations["cancelByReference"];
         delete?: never;
@@ -3492,7 +3493,8 @@ export interface operations {
             };
             /**
              * @description The matching messages are stopped: no further attempt starts. The outcome of some is open, because an attempt
-             *     is in flight, or the database or a node is down. `incomplete` is true, but the request need not be repeated.
+             *     is in flight, a WhatsApp message awaits its report, or the database or a node is down. The request need not
+             *     be repeated, even if `incomplete` is true.
              */
             202: {
                 headers: {
