@@ -117,8 +117,8 @@ func (c Campaigns) Cancel(
 	ctx, cancel := outlive(ctx, maxAbandonedCancelDuration)
 	defer cancel()
 
-	// While no message is found, each meaning of the parameter is stopped, because a search that has
-	// failed cannot tell which is meant.
+	// While no message is found, each meaning of the parameter is stopped, because a search that
+	// has failed cannot tell which is meant.
 	startedAt, result, resultErr := time.Now(), CancelResponse{}, message.ErrNotFound
 	for _, ref := range refs {
 		if utf8.RuneCountInString(ref) > payload.MaxClientRefLength {

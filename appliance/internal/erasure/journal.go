@@ -41,7 +41,8 @@ func (e *Eraser) record(ctx context.Context, entry stop.Stop) error {
 		if err == nil || errors.Is(err, stop.ErrNotRecorded) {
 			return nil
 		}
-		if !errors.Is(err, httpapi.ErrTooManyStops) || !time.Now().Before(deadline) || retry.Sleep(ctx, time.Second) != nil {
+		if !errors.Is(err, httpapi.ErrTooManyStops) || !time.Now().Before(deadline) ||
+			retry.Sleep(ctx, time.Second) != nil {
 			return fmt.Errorf("record erasure: %w", err)
 		}
 	}

@@ -208,7 +208,8 @@ func (f *fixture) greet(account, to string) {
 
 func keyword(provider, from, owner string) stop.Keyword {
 	time.Sleep(time.Millisecond)
-	return stop.Keyword{Sender: stop.Sender{Provider: provider, PhoneNumber: from}, Owner: owner, ReceivedAt: time.Now()}
+	return stop.Keyword{Sender: stop.Sender{Provider: provider, PhoneNumber: from},
+		Owner: owner, ReceivedAt: time.Now()}
 }
 
 func (f *fixture) start(k stop.Keyword) error {
