@@ -11,8 +11,8 @@ import (
 var ErrIncompleteCancel = errors.New("the cancellation is incomplete; some messages may be pending")
 
 // CancelMessage stops a pending message: no further attempt starts. The message is canceled unless
-// the result has OutcomeOpen, as when an attempt is in flight. Such a result may have no other field
-// than ID. If the message has finished, the error has the code "not_cancelable".
+// the result has OutcomeOpen, as when an attempt is in flight. Such a result may have no other
+// field than ID. If the message has finished, the error has the code "not_cancelable".
 func (c *Client) CancelMessage(ctx context.Context, id string) (Message, error) {
 	var m Message
 	status, err := c.doWithStatus(ctx, http.MethodPost, messagePath(id)+"/cancel", nil, &m)
