@@ -153,7 +153,12 @@ func (c *LoadCeiling) RecordSuccess(r FinishedRequest, nodeCount int) {
 // messages must not hold up the next good one. While nothing else fills the ceiling, it therefore
 // grows by half in about a second. It stops when the added load slows the rejections down, because
 // the requests then queue at the provider, and would time out there once it sends again.
+//
+// A rejection that has queued for too long lowers the ceiling, as any other response does.
 func (c *LoadCeiling) RecordRejection(r FinishedRequest) {
+	if c.hasQueuedTooLong(r) {
+		c.lower(r)
+	}
 	if r.Load.successes != c.successes {
 		return // it may have waited for those
 	}
