@@ -30,6 +30,10 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		messages := testenv.IterationCount(40, 400)
 		webhooks := appliancetest.NewWebhookReceiver(t)
+		slowReceiver := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			time.Sleep(100 * time.Millisecond)
+			webhooks.ServeHTTP(w, r)
+		}))
 		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
 		ids, statuses := make([]string, messages), make([]int, messages)
 		// In this table, want is the expected HTTP status of the cancel request. A want of 0 marks
@@ -42,7 +46,7 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 			{0, 0, 0},
 			{time.Second, time.Second - time.Millisecond, http.StatusOK},
 			{time.Second, time.Second, 0},
-			{time.Second, time.Second + time.Millisecond, http.StatusAccepted}, // the outcome is not stored yet
+			{time.Second, time.Second + 20*time.Millisecond, http.StatusAccepted}, // the receiver is slow
 			{time.Second, time.Second + 500*time.Millisecond, http.StatusConflict},
 		}
 		var clients sync.WaitGroup
@@ -57,7 +61,11 @@ func TestEitherCancelOrAttemptWinsRace(t *testing.T) {
 				}
 				time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(startAfter)))
 				start := time.Now()
-				fields := map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", webhooks.URL, i), "body": "x"}
+				url := webhooks.URL
+				if timing.want == http.StatusAccepted {
+					url = slowReceiver.URL
+				}
+				fields := map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", url, i), "body": "x"}
 				if timing.sendAfter > 0 {
 					fields["send_at"] = start.Add(timing.sendAfter)
 				}
