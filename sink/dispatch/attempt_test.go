@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"testing"
@@ -8,6 +9,15 @@ import (
 	"forebay/sink"
 	"forebay/wal/message"
 )
+
+// NoStops is an empty journal.
+type NoStops struct{}
+
+func (NoStops) LastStopOf(*message.Record) uint64    { return 0 }
+func (NoStops) IsBeingCanceled(*message.Record) bool { return false }
+func (NoStops) BeforeAttempt(_ context.Context, r *message.Record) (message.State, error) {
+	return r.State, nil
+}
 
 type ownedQueue struct{ sink.Queue }
 
@@ -19,7 +29,7 @@ func (weightPolicy) ResolveBreakerService(r sink.Route) (string, bool) { return 
 func TestAttemptsArePickedOnlyAsFastAsTheyRun(t *testing.T) {
 	settings := Settings{Slots: 4096, CacheBytes: 64 << 20,
 		Channels: map[string]ChannelSettings{"webhook": {Channel: struct{ sink.Channel }{}}}}
-	d := New(Config{Queue: ownedQueue{}, Settings: settings, Policy: weightPolicy{},
+	d := New(Config{Queue: ownedQueue{}, Settings: settings, Policy: weightPolicy{}, Stops: NoStops{},
 		Logger: slog.New(slog.DiscardHandler), NodeCount: func() int { return 1 }})
 	d.attempts = &attemptGroup{}
 	for i := range 2 * maxStartingAttempts {

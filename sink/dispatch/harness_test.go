@@ -134,6 +134,9 @@ func startDispatcherOn(t testing.TB, queue sink.Queue, cfg dispatch.Config, conn
 	if cfg.Policy == nil {
 		cfg.Policy = fakePolicy{}
 	}
+	if cfg.Stops == nil {
+		cfg.Stops = dispatch.NoStops{}
+	}
 	if cfg.Breakers == nil {
 		cfg.Breakers = newBreakers()
 	}

@@ -160,7 +160,7 @@ func (m *dispatcherModel) start() {
 		Breakers: newBreakersWithSettings(breaker.Settings{
 			FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond,
 		}), NodeCount: func() int { return 1 },
-		Policy: fakePolicy{},
+		Policy: fakePolicy{}, Stops: dispatch.NoStops{},
 		Logger: slog.New(anomalytest.NewLogWatcher(m.T).Handler())})
 	m.dispatcher.Store(d)
 	ctx, cancel := context.WithCancel(context.Background())

@@ -20,14 +20,6 @@ type Stops interface {
 	IsBeingCanceled(r *message.Record) bool
 }
 
-type noStops struct{}
-
-func (noStops) LastStopOf(*message.Record) uint64    { return 0 }
-func (noStops) IsBeingCanceled(*message.Record) bool { return false }
-func (noStops) BeforeAttempt(_ context.Context, r *message.Record) (message.State, error) {
-	return r.State, nil
-}
-
 // checkStops returns the change that the stops make to a delivery. If they allow an attempt, the
 // change can still leave out some of an email's recipients.
 func (d *Dispatcher) checkStops(

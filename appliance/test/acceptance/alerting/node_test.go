@@ -106,6 +106,15 @@ type process struct {
 	stop     func()
 }
 
+// noStops is an empty journal.
+type noStops struct{}
+
+func (noStops) LastStopOf(*message.Record) uint64    { return 0 }
+func (noStops) IsBeingCanceled(*message.Record) bool { return false }
+func (noStops) BeforeAttempt(_ context.Context, r *message.Record) (message.State, error) {
+	return r.State, nil
+}
+
 func (n *node) start(t *testing.T, pager monitor.Sender, seed uint64) *process {
 	logger, registry := slog.New(slog.DiscardHandler), prometheus.NewRegistry()
 	p := &process{}
@@ -113,7 +122,7 @@ func (n *node) start(t *testing.T, pager monitor.Sender, seed uint64) *process {
 		Cluster: n.cluster, Settings: n, Pauses: n.cluster.Conflicts, Logger: logger})
 	p.delivery = delivery.New(delivery.Config{Node: nodeID, Router: p.router, Cluster: n.cluster,
 		Store: n.store, Settings: n, NodeCount: func() int { return 1 }, Seed: seed,
-		Logger: logger, Registerer: registry})
+		Stops: noStops{}, Logger: logger, Registerer: registry})
 	p.DeliveryListener = p.delivery.Dispatcher
 	n.store.setHooks(&sink.StoreHooks{Router: p.router, Listener: p})
 	alerts := monitor.New(monitor.Config{CollectStatus: p.collectStatus, Settings: n,
