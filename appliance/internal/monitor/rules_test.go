@@ -149,7 +149,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"database has lost commits", func(s *Status) {
 			s.Store.LostCommitsSince = testNow.Add(-25 * time.Second)
 		}, "database_unsafe", "warning", "lost commits",
-			"delivery reports, bounces and imports of over 1,000 suppressions may be lost, " +
+			"and the stops from before the upgrade from 0.9.0 is finalized may be lost, " +
 				"at least since 24 November 2026, 11:59:35 UTC"},
 		{"restore conflicts", func(s *Status) {
 			s.RestoreConflicts = 2
