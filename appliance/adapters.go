@@ -19,6 +19,7 @@ import (
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
+	"forebay/sink"
 	"forebay/wal"
 	"forebay/wal/message"
 )
@@ -32,10 +33,15 @@ func (d laterDispatcher) CachedMessagesTo(recipient string) []message.Record {
 	return d.node.delivery.Dispatcher.CachedMessagesTo(recipient)
 }
 
-// laterStops stands for package stops in package forwarding, which is built first.
-type laterStops struct{ node *Appliance }
+// directStore is this node's direct connection to the store, whose inserts go through package stops.
+// That is built after package forwarding.
+type directStore struct{ node *Appliance }
 
-func (s laterStops) AwaitLists(ctx context.Context) error { return s.node.stops.AwaitLists(ctx) }
+func (s directStore) Health() sink.Health { return s.node.store.Health() }
+
+func (s directStore) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	return s.node.stops.Insert(ctx, batch)
+}
 
 // earlyWAL is the WAL for the components that can append before the public API serves. In a new WAL,
 // their message would otherwise get the sequence number 1, which the node's previous WAL has used.

@@ -20,7 +20,7 @@ type fakeStops struct{ erasesByID sync.Map }
 func (s *fakeStops) cancel(id message.ID) { s.erasesByID.Store(id, false) }
 func (s *fakeStops) erase(id message.ID)  { s.erasesByID.Store(id, true) }
 
-func (s *fakeStops) BeforeInsert(_ context.Context, records []message.Record) {
+func (s *fakeStops) BeforeInsert(records []message.Record) {
 	for i := range records {
 		r := &records[i]
 		if erases, ok := s.erasesByID.Load(r.ID); ok && erases.(bool) {

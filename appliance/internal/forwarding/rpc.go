@@ -51,7 +51,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 			return nil, err
 		}
 		defer cancel()
-		return s.Database.Insert(ctx, batch)
+		return s.cfg.Inserter.Insert(ctx, batch)
 	}
 	var results []sink.InsertResult
 	if err := s.forwardOperation(ctx, node, rpcInsert, batch, &results); err != nil {
@@ -175,20 +175,9 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	return err
 }
 
-// insertForPeer first brings the suppression lists up to date, which the peer cannot do. The insert
-// would otherwise suppress a message by an entry that a START has lifted.
-func (s *Store) insertForPeer(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
-	if s.Database.Health().Up {
-		listsCtx, cancel := context.WithTimeout(ctx, time.Second)
-		defer cancel()
-		_ = s.cfg.Stops.AwaitLists(listsCtx) // the check before each attempt lets no message through
-	}
-	return s.Database.Insert(ctx, batch)
-}
-
 // registerHandlers registers the handlers for operations that other nodes forward to this node.
 func (s *Store) registerHandlers() {
-	registerHandler(s, rpcInsert, s.insertForPeer)
+	registerHandler(s, rpcInsert, s.cfg.Inserter.Insert)
 	registerHandler(s, rpcList, s.Database.List)
 	registerHandler(s, rpcSaveDeliveryChanges,
 		func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {

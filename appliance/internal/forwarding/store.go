@@ -47,14 +47,14 @@ type Config struct {
 	Net      RPCTransport
 	Members  roster.Lister
 	Listener Listener
-	Stops    Stops
+	Inserter Inserter
 	Seed     uint64 // seeds the choice of a forwarder; 0 means a random seed
 }
 
-// Stops is implemented by stops.Service.
-type Stops interface {
-	// AwaitLists returns nil once the suppression lists in the database have all recorded changes.
-	AwaitLists(ctx context.Context) error
+// Inserter makes the inserts on the direct connection, for this node and for its peers. It is
+// implemented by stops.Service.
+type Inserter interface {
+	Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error)
 }
 
 // Listener learns of the changes that other nodes have made on this node's behalf.

@@ -27,8 +27,7 @@ type testCluster struct {
 	storedRecords map[message.ID]message.Record
 	dropResponses bool // RPCs take effect, but their responses are lost
 	commitsFail   bool // affects only durable reads
-	// storedAtAwaitLists has the number of stored records at each call of Stops.AwaitLists.
-	storedAtAwaitLists []int
+	inserterCalls int
 }
 
 // testNode is a simulated node. It implements Net, and also Database, whose behavior depends on the
@@ -59,7 +58,7 @@ func newTestCluster(t *testing.T) *testCluster {
 	var running sync.WaitGroup
 	for id := uint16(1); id <= 3; id++ {
 		n := &testNode{testCluster: cluster, id: id, databaseLink: linkUp, handlers: map[string]peernet.Handler{}}
-		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n, Stops: n,
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster, Listener: n, Inserter: inserter{n},
 			Seed: testenv.Seed(t) + uint64(id)})
 		cluster.nodes[id] = n
 		running.Go(func() { _ = n.store.Run(ctx) })
@@ -84,11 +83,13 @@ func (cluster *testCluster) List() (members []roster.Member) {
 
 func (n *testNode) RequestRescan() {}
 
-func (n *testNode) AwaitLists(context.Context) error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.storedAtAwaitLists = append(n.storedAtAwaitLists, len(n.storedRecords))
-	return nil
+type inserter struct{ node *testNode }
+
+func (i inserter) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	i.node.mu.Lock()
+	i.node.inserterCalls++
+	i.node.mu.Unlock()
+	return i.node.Insert(ctx, batch)
 }
 
 func (n *testNode) OnStored(records []*message.Record) {
@@ -216,17 +217,19 @@ func newRecord(n uint64) message.Record {
 		AgeSinceAcceptance: time.Minute}
 }
 
-func TestListsFollowTheJournalBeforeForwardedInsert(t *testing.T) {
+func TestDirectAndForwardedInsertsUseTheInserter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newTestCluster(t)
 		cluster.setDatabaseLinks(linkUp, linkUp, linkDown)
 		time.Sleep(time.Second)
 
-		if _, err := cluster.nodes[3].store.Insert(t.Context(), []message.Record{newRecord(1)}); err != nil {
-			t.Fatal(err)
+		for _, node := range []uint16{1, 3} {
+			if _, err := cluster.nodes[node].store.Insert(t.Context(), []message.Record{newRecord(1)}); err != nil {
+				t.Fatal(err)
+			}
 		}
-		if got := cluster.storedAtAwaitLists; !slices.Equal(got, []int{0}) {
-			t.Errorf("awaited the lists with %v stored messages, want once before the insert", got)
+		if cluster.inserterCalls != 2 {
+			t.Errorf("got %d calls of the Inserter, want 2", cluster.inserterCalls)
 		}
 	})
 }

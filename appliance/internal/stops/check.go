@@ -46,27 +46,36 @@ func (s *Service) LastStopOf(r *message.Record) uint64 {
 }
 
 // BeforeInsert implements drain.Stops.
-func (s *Service) BeforeInsert(ctx context.Context, records []message.Record) {
-	var listPosition uint64
+func (s *Service) BeforeInsert(records []message.Record) {
 	for i := range records {
 		r := &records[i]
-		switch m := s.match(r); {
-		case m.Cancellation == nil:
-			listPosition = max(listPosition, m.ListPosition)
-		case m.Cancellation.Erases:
+		switch cancellation := s.match(r).Cancellation; {
+		case cancellation == nil:
+		case cancellation.Erases:
 			*r = r.Tombstone()
-		case r.Status.IsPending() && !isLeftToRequest(m.Cancellation):
+		case r.Status.IsPending() && !isLeftToRequest(cancellation):
 			r.State = r.AsCanceled()
 		}
 	}
+}
 
-	// The insert reads the lists, and would suppress a message by an entry that a START has lifted.
-	// An error cannot let a message through, because BeforeAttempt checks again.
-	if listPosition > 0 && s.cfg.Store.Health().Up {
-		ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-		defer cancel()
-		_ = s.follow(ctx, listPosition)
+// Insert is sink.Store.Insert on this node's direct connection. It first brings the lists up to the
+// stops that concern the records, because the store would otherwise suppress a message by an entry
+// that a START has lifted.
+func (s *Service) Insert(ctx context.Context, records []message.Record) ([]sink.InsertResult, error) {
+	var position uint64
+	for i := range records {
+		position = max(position, s.match(&records[i]).ListPosition)
 	}
+
+	// The server that responds next may be a standby that lacks the START. Any other error would
+	// last, and must not keep every account's messages from the store.
+	if position > 0 {
+		if down, ok := errors.AsType[*sink.UnavailableError](s.follow(ctx, position)); ok {
+			return nil, &sink.UnavailableError{Err: down.Err} // the insert's outcome is known
+		}
+	}
+	return s.cfg.Store.Insert(ctx, records)
 }
 
 // BeforeAttempt implements dispatch.Stops.

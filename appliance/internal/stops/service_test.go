@@ -246,7 +246,7 @@ func (f *fixture) checkAttempt(r message.Record, want message.Status) {
 func (f *fixture) checkInsert(r message.Record, want message.Status) {
 	f.t.Helper()
 	records := []message.Record{r}
-	if f.BeforeInsert(f.t.Context(), records); records[0].Status != want {
+	if f.BeforeInsert(records); records[0].Status != want {
 		f.t.Errorf("before an insert of %s: got %s, want %s", r.Account, records[0].Status, want)
 	}
 }
@@ -268,6 +268,31 @@ func TestAttemptWaitsUntilTheListsHaveAStopThatWasLost(t *testing.T) {
 		f.store.isDown.Store(false)
 		f.checkAttempt(r, message.Suppressed)
 		f.checkAttempt(f.newSMS("eve", phone), message.Queued)
+	})
+}
+
+// The fixture's store takes inserts even while it is down, like one that has returned just then.
+func TestInsertWaitsUntilTheListsHaveAStart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		f.greet("ann", phone)
+		f.must(f.Stop(t.Context(), keyword("n", phone, "")))
+		f.store.isDown.Store(true)
+		f.must(f.start(keyword("n", phone, "")))
+		records := []message.Record{f.newSMS("ann", phone)}
+
+		results, err := f.Insert(t.Context(), records)
+		if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.OutcomeUnknown {
+			t.Fatalf("without the lists: got %+v and %v, want an insert that certainly failed", results, err)
+		}
+		_, err = f.Insert(t.Context(), []message.Record{f.newSMS("ann", "+4915100000000")})
+		f.must(err)
+
+		f.store.isDown.Store(false)
+		results, err = f.Insert(t.Context(), records)
+		if f.must(err); !results[0].State.Status.IsPending() {
+			t.Errorf("got %s, want a pending message", results[0].State.Status)
+		}
 	})
 }
 
@@ -300,7 +325,7 @@ func TestErasedMessageIsInsertedAsATombstone(t *testing.T) {
 		f.must(f.Record(t.Context(), stop.Stop{IDs: []message.ID{records[0].ID}, Erases: true}))
 
 		f.checkAttempt(records[0], message.Canceled)
-		if f.BeforeInsert(t.Context(), records); records[0].To != "" || records[0].Seq != 1 {
+		if f.BeforeInsert(records); records[0].To != "" || records[0].Seq != 1 {
 			t.Errorf("got %+v, want a tombstone", records[0])
 		}
 	})
