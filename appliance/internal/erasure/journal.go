@@ -35,15 +35,20 @@ func isAboutPerson(q message.Query) bool { return q.Account == "" }
 // record adds a stop to the journal. Without a quorum, and before an upgrade is finalized, an erasure
 // goes on in the store alone, so that is no error.
 func (e *Eraser) record(ctx context.Context, entry stop.Stop) error {
+	_, err := e.tryRecord(ctx, entry)
+	return err
+}
+
+func (e *Eraser) tryRecord(ctx context.Context, entry stop.Stop) (isRecorded bool, _ error) {
 	deadline := time.Now().Add(fullJournalTimeout)
 	for {
 		err := e.cfg.Stops.Record(ctx, entry)
 		if err == nil || errors.Is(err, stop.ErrNotRecorded) {
-			return nil
+			return err == nil, nil
 		}
 		if !errors.Is(err, httpapi.ErrTooManyStops) || !time.Now().Before(deadline) ||
 			retry.Sleep(ctx, time.Second) != nil {
-			return fmt.Errorf("record erasure: %w", err)
+			return false, fmt.Errorf("record erasure: %w", err)
 		}
 	}
 }

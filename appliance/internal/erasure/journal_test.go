@@ -8,8 +8,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"forebay/appliance/test/testenv/rafttest"
 	"forebay/httpapi"
+	"forebay/raftstate"
+	"forebay/raftstate/account"
 	"forebay/raftstate/stop"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -49,6 +53,27 @@ func TestErasureWaitsForRoomInJournalButNotForQuorum(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestErasureWithoutQuorumFailsOnlyIfRaftKeepsTheAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const optedOut, other = "+4915112345678", "+4915100000000"
+		cluster := rafttest.Start(t, raftstate.RateLimitSettings{Window: account.Duration(time.Minute)},
+			func(c *raftstate.Config) { c.Format = compat.NewTracker(compat.Supported()) })
+		entry := stop.ListChange{Account: "ann", Address: optedOut, Reason: message.ReasonUnsubscribe}
+		optOut := stop.Stop{Account: "ann", Nonce: 1, At: time.Now(), Entries: []stop.ListChange{entry}}
+		if _, err := cluster.Stops.Add(t.Context(), stop.Add{Stops: []stop.Stop{optOut}}); err != nil {
+			t.Fatal(err)
+		}
+
+		noQuorum := &fakeStops{err: stop.ErrNotRecorded, failsUntil: time.Now().Add(time.Hour)}
+		eraser := New(Config{Cluster: cluster, Stops: noQuorum})
+		for address, want := range map[string]error{optedOut: stop.ErrNotRecorded, other: nil} {
+			if err := eraser.recordForget(t.Context(), &stop.Forget{Address: address}); !errors.Is(err, want) {
+				t.Errorf("%s: got %v, want %v", address, err, want)
+			}
+		}
+	})
 }
 
 func TestErasureSplitsIDsAmongStops(t *testing.T) {

@@ -3,6 +3,7 @@ package erasure
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -42,8 +43,17 @@ func (e *Eraser) forgetAddress(ctx context.Context, address string) error {
 	if err != nil {
 		return err
 	}
-	forget := &stop.Forget{Address: address, AddressHash: hash, ServerID: serverID}
-	return e.record(ctx, stop.Stop{At: time.Now(), Forget: forget})
+	return e.recordForget(ctx, &stop.Forget{Address: address, AddressHash: hash, ServerID: serverID})
+}
+
+// recordForget fails without a quorum if the journal has the address. This node records the stop
+// later, but only if it is still running then.
+func (e *Eraser) recordForget(ctx context.Context, forget *stop.Forget) error {
+	isRecorded, err := e.tryRecord(ctx, stop.Stop{At: time.Now(), Forget: forget})
+	if err == nil && !isRecorded && e.cfg.Cluster.Stops.Journal().HasAddress(forget.Address) {
+		return fmt.Errorf("remove the address from Raft, which needs a quorum: %w", stop.ErrNotRecorded)
+	}
+	return err
 }
 
 // listScan is one pass over all suppression lists of one server. The journal has only the hashes of
