@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -121,14 +122,26 @@ func (d *DatabaseFencer) ResumeDeliveries(ctx context.Context) error {
 }
 
 func (m *fsm) applyOwnershipClaim(claim fence.OwnershipClaim) any {
-	epoch, rejection := m.DatabaseFencing.Apply(m.ClusterTimeMillis, claim)
+	fencing := &m.DatabaseFencing
+	pausesDelivery, _ := fencing.EvaluateOwnershipClaim(m.ClusterTimeMillis, claim)
+	epoch, rejection := fencing.Apply(m.ClusterTimeMillis, claim)
 	if rejection != "" {
 		return rejection
+	}
+
+	// Only an adopted copy can be older than a stop that the journal has dropped.
+	if pausesDelivery && claim.ForceTakeover {
+		accounts := slices.Clone(fencing.PausedAccounts) // readers share the old list
+		for _, gap := range m.Stops.GapsAfter(claim.StopPosition) {
+			accounts = append(accounts, gap.Account)
+		}
+		slices.Sort(accounts)
+		fencing.PausedAccounts = slices.Compact(accounts)
 	}
 	return epoch
 }
 
 func (m *fsm) applyResumeDeliveries(struct{}) any {
-	m.DatabaseFencing.DeliveryPaused = false
+	m.DatabaseFencing.DeliveryPaused, m.DatabaseFencing.PausedAccounts = false, nil
 	return nil
 }

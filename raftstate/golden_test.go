@@ -44,6 +44,8 @@ func TestGoldenFormat(t *testing.T) {
 		g.Shape("command set_provider_health", account.SetProviderHealth{})
 	})
 	golden.Check(t, compat.V5, func(g *golden.File) {
+		g.Shape("snapshot.database", fence.State{})
+		g.Shape("command claim_database", fence.OwnershipClaim{})
 		g.Shape("snapshot.stops", stop.Snapshot{})
 		g.Shape("command add_stop", stop.Add{})
 		g.Value("hash of an idempotency key",

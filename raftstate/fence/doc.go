@@ -47,7 +47,8 @@
 // because the cluster cannot know whether its database was restored too. Only a server that has run
 // continuously since the last epoch was written is certainly not a restored backup
 // (ConnectedDatabase.SafeToDeliver). State.PausedAt separates the messages that may have been sent
-// from later messages, which are delivered during the pause.
+// from later messages, which are delivered during the pause, unless their account may have lost
+// stops (State.PausedAccounts).
 //
 // # Changes that a restore of the cluster undoes
 //

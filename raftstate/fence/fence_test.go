@@ -2,6 +2,7 @@ package fence
 
 import (
 	"fmt"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -65,7 +66,7 @@ func (cluster *testCluster) wantClaimRejected(db *ConnectedDatabase, substring s
 	if got := cluster.simulateDatabaseUse(db, 0); !strings.Contains(string(got), substring) || substring == "" {
 		cluster.Fatalf("%+v: got rejection %q, want one that contains %q", *db, got, substring)
 	}
-	if cluster.state != stateBefore {
+	if !reflect.DeepEqual(cluster.state, stateBefore) {
 		cluster.Errorf("a rejected claim changed the state: got %+v, want %+v", cluster.state, stateBefore)
 	}
 }

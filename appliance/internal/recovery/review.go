@@ -59,7 +59,9 @@ func (rv Review) currentPause(ctx context.Context) (sink.DeliveryPause, error) {
 		return sink.DeliveryPause{Since: since, CoversWALs: true}, err
 	}
 	if state := rv.Cluster.Database.State(); state.DeliveryPaused {
-		return sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs}, nil
+		return sink.DeliveryPause{
+			Since: state.PausedAt, CoversWALs: state.PauseCoversWALs, Accounts: state.PausedAccounts,
+		}, nil
 	}
 	return sink.DeliveryPause{}, nil
 }
@@ -178,8 +180,8 @@ func (rv Review) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
 	return nil, rv.Cluster.Database.ResumeDeliveries(req.Context())
 }
 
-// describeRelease says how many messages may be sent twice if delivery is resumed. The result is
-// empty if there are none.
+// describeRelease says how many messages may be sent twice if delivery is resumed, and whose may be
+// sent despite a stop. The result is empty if there are none.
 func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	pause, err := rv.currentPause(req.Context())
 	if err != nil || pause.Since.IsZero() {
@@ -199,7 +201,7 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	}
 
 	count, err := rv.countPending(req.Context(), message.Query{}, pause.MayHaveSent)
-	if err != nil || (count == 0 && countInWALs == 0 && len(nodeErrs) == 0) {
+	if err != nil || (count == 0 && countInWALs == 0 && len(nodeErrs) == 0 && len(pause.Accounts) == 0) {
 		return "", err
 	}
 
@@ -212,6 +214,14 @@ func (rv Review) describeRelease(req *admin.Request) (string, error) {
 	if len(nodeErrs) > 0 {
 		text += fmt.Sprintf(" The WALs of %d nodes could not be checked for more (%s).",
 			len(nodeErrs), strings.Join(admin.NodeErrorStrings(nodeErrs), "; "))
+	}
+	if len(pause.Accounts) > 0 {
+		names := strings.Join(pause.Accounts, ", ")
+		if pause.Accounts[0] == "" {
+			names = "any account"
+		}
+		text += " The database lacks cancellations, opt-outs or erasures of " + names +
+			". Unless they have been repeated, the messages that they had stopped are sent."
 	}
 	return text, nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"reflect"
 	"strconv"
 	"strings"
 	"time"
@@ -315,6 +316,11 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			LeaseMillis:         uint64(failover.DatabaseLease.Milliseconds()),
 			ConnectionID:        t.connectionID,
 		}
+		if forceAdoption {
+			if claim.StopPosition, err = t.readStopPosition(ctx, conn); err != nil {
+				return err
+			}
+		}
 		if !mayBeCurrent {
 			if err := t.checkCurrentDatabaseIsGone(ctx, state, claim); err != nil {
 				return nameEmptySchema(ctx, conn, dbInfo, err)
@@ -355,7 +361,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		t.forceDatabaseTakeover.Store(false)
 	}
 	t.setDeliveryPaused(state.DeliveryPaused,
-		sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs})
+		sink.DeliveryPause{Since: state.PausedAt, CoversWALs: state.PauseCoversWALs, Accounts: state.PausedAccounts})
 	if pool := t.pool.Load(); pool != nil && state.DatabaseID != t.databaseID {
 		// The cluster has switched to another database, but the pool may still hold connections to
 		// the previous database.
@@ -422,7 +428,7 @@ func (o *ownershipManager) setDeliveryPaused(paused bool, pause sink.DeliveryPau
 	o.heartbeatMu.Lock()
 	defer o.heartbeatMu.Unlock()
 	newOwnership := *o.queueOwnership.Load()
-	if newOwnership.DeliveryPaused == paused && (!paused || newOwnership.Pause == pause) {
+	if newOwnership.DeliveryPaused == paused && (!paused || reflect.DeepEqual(newOwnership.Pause, pause)) {
 		return
 	}
 	newOwnership.DeliveryPaused, newOwnership.Pause = paused, pause

@@ -15,7 +15,6 @@ import (
 	"forebay/appliance/test/testenv/pgtest"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
-	"forebay/raftstate/account"
 	"forebay/raftstate/failover"
 )
 
@@ -197,7 +196,7 @@ func TestMissingMessagesProcedureReplacesLostMessages(t *testing.T) {
 }
 
 // An account can push its own stops out of the journal, but not those of another account.
-func TestAdoptionNamesTheAccountWhoseStopsAreLost(t *testing.T) {
+func TestAdoptionHoldsTheAccountWhoseStopsAreLost(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg, f := pgtest.StartPostgres(t, pgtest.WithFsync()), acceptance.NewTenantFixture(t)
@@ -241,19 +240,25 @@ func TestAdoptionNamesTheAccountWhoseStopsAreLost(t *testing.T) {
 		time.Sleep(failover.Target)
 		pg.RestoreFrom(backup)
 		acceptance.AwaitProblem(t, n, "POST /database/adopt", problem.ConfirmationRequired, "this copy, for eve until")
-		eve.Change(account.FieldChanges{Suspended: new(true)})
 		must(t, "adopt the backup", n.Admin.TakeDatabaseOwnership(t.Context()))
 
+		// Only eve's messages wait, although they were not due when the database was lost.
+		code := map[string]any{"channel": "sms", "to": acceptance.PhoneNumber(2), "body": "Code"}
+		newOfAnn, newOfEve := ann.MustSubmit(code), eve.MustSubmit(code)
 		time.Sleep(time.Until(dueAt) + 10*time.Second)
+		ann.Want("canceled", ofAnn)
+		ann.Want("sent", newOfAnn)
+		eve.Want("queued", ofEve, newOfEve)
+
 		_, err := n.Admin.CancelMessage(t.Context(), ofEve)
 		must(t, "repeat the cancellation", err)
+		acceptance.AwaitProblem(t, n, "POST /messages/release", problem.ConfirmationRequired, "erasures of eve.")
 		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
-		eve.Change(account.FieldChanges{Suspended: new(false)})
 
 		time.Sleep(time.Minute)
-		ann.Want("canceled", ofAnn)
-		if got := f.Vendor.RequestsWith(acceptance.ReplySecret); len(got) > 0 {
-			t.Errorf("the vendor got %+v, want nothing", got)
+		eve.Want("sent", newOfEve)
+		if got := f.Vendor.RequestsWith(acceptance.ReplySecret); len(got) != 2 {
+			t.Errorf("the vendor got %+v, want only the two new messages", got)
 		}
 	})
 }
