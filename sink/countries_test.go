@@ -78,6 +78,38 @@ func TestSMSMayGoToMobileAndLandlineNumbersOfEveryCountry(t *testing.T) {
 	}
 }
 
+// The test changes each digit of each country's examples, to reach the ranges around them.
+func TestQuickCheckMissesNoPremiumRateNumber(t *testing.T) {
+	premiumCount := 0
+	for country := range phonenumbers.GetSupportedRegions() {
+		if mobile := phonenumbers.GetExampleNumberForType(country, phonenumbers.MOBILE); mobile != nil {
+			if to := phonenumbers.Format(mobile, phonenumbers.E164); mayBeCostly(to) {
+				t.Errorf("the mobile number %s in %s takes the slow check", to, country)
+			}
+		}
+
+		example := phonenumbers.GetExampleNumberForType(country, phonenumbers.PREMIUM_RATE)
+		if example == nil {
+			continue
+		}
+		original := phonenumbers.Format(example, phonenumbers.E164)
+		for i := range 10 * min(len(original)-1, 6) {
+			to := original[:1+i/10] + string(rune('0'+i%10)) + original[2+i/10:]
+			number, err := phonenumbers.Parse(to, "")
+			if err != nil || phonenumbers.Format(number, phonenumbers.E164) != to ||
+				phonenumbers.GetNumberType(number) != phonenumbers.PREMIUM_RATE {
+				continue
+			}
+			if premiumCount++; !isCostly(to) {
+				t.Errorf("%s is not costly", to)
+			}
+		}
+	}
+	if premiumCount < 1000 {
+		t.Errorf("only %d of the numbers have a premium rate", premiumCount)
+	}
+}
+
 func TestCallingCodeOfCountryIsNoValidPrefix(t *testing.T) {
 	valid := AllowedCountries{"DE", "+8816", "+870", "+1900", "+49900"}
 	invalid := AllowedCountries{"+1", "+49", "+353", "+88", "+", "8816", "+881 6", "+0881", "de", ""}
