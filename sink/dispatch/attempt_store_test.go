@@ -19,11 +19,6 @@ type rereadObserver struct {
 	afterRead func(ids ...message.ID)
 }
 
-func (q rereadObserver) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
-	defer q.afterRead(id)
-	return q.Queue.FindDelivery(ctx, id)
-}
-
 func (q rereadObserver) FindOwnedDeliveries(
 	ctx context.Context, ids []message.ID,
 ) ([]*sink.Delivery, []message.ID, error) {

@@ -16,7 +16,7 @@ import (
 // recipient is on a suppression list.
 func markSuppressed(t *testing.T, queue *fakeQueue, id message.ID) {
 	t.Helper()
-	d, _, err := queue.FindDelivery(t.Context(), id)
+	d, err := queue.findDelivery(t.Context(), id)
 	if err == nil {
 		state := message.State{Status: message.Suppressed}
 		err = queue.RecordChanges(t.Context(), []sink.DeliveryChange{{Delivery: d, State: state}})

@@ -454,17 +454,21 @@ func (s *fakeStore) removeRow(row *deliveryRow) {
 	s.subqueues[key] = rows
 }
 
-func (q *fakeQueue) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+func (q *fakeQueue) findDelivery(ctx context.Context, id message.ID) (*sink.Delivery, error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	row := q.rows[id]
 	if row == nil {
-		return nil, 0, sink.ErrNotFound
+		return nil, sink.ErrNotFound
 	}
-	return q.copyEnvelope(row), q.ownersByQueue[row.delivery.Queue].node, nil
+	return q.copyEnvelope(row), nil
+}
+
+func (q *fakeQueue) FindQueueOwner(context.Context, message.ID) (uint16, error) {
+	return 0, errors.ErrUnsupported // the dispatcher never asks
 }
 
 func (q *fakeQueue) Backlog(context.Context) ([]sink.Backlog, bool, error) { return nil, false, nil }

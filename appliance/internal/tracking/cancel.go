@@ -72,7 +72,7 @@ func (t *Tracker) findParts(
 ) (r message.Record, parts []message.Record, err error) {
 	ctx, cancel := context.WithTimeout(ctx, cancelTimeout)
 	defer cancel()
-	if r, err = t.Get(ctx, accountID, id); err != nil {
+	if r, err = t.findWithDeliveries(ctx, accountID, id, storedEnvelope); err != nil {
 		return r, nil, err
 	}
 	parts = append(parts, r)
@@ -165,7 +165,7 @@ func (t *Tracker) cancelMessage(ctx context.Context, accountID string, id messag
 // delivery queue.
 func (t *Tracker) cancelOnItsNode(ctx context.Context, accountID string, id message.ID) (message.Record, error) {
 	node := id.Node()
-	switch _, queueOwner, err := t.cfg.Store.FindDelivery(ctx, id); {
+	switch queueOwner, err := t.cfg.Store.FindQueueOwner(ctx, id); {
 	case err == nil:
 		node = queueOwner
 	case errors.Is(err, sink.ErrNotFound):
@@ -173,7 +173,7 @@ func (t *Tracker) cancelOnItsNode(ctx context.Context, accountID string, id mess
 		// is stored but has no pending delivery.
 		r, err := t.cfg.Store.GetEnvelope(ctx, accountID, id)
 		// If Get finds a pending message, the message reached the store just after the call to
-		// FindDelivery. In that case, the node that accepted the message handles the
+		// FindQueueOwner. In that case, the node that accepted the message handles the
 		// cancellation.
 		if err == nil && !r.Status.IsPending() {
 			return t.confirmEarlierCancellation(ctx, r)

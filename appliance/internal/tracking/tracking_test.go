@@ -35,8 +35,8 @@ type oneMessageStore struct {
 
 func (oneMessageStore) Health() sink.Health { return sink.Health{Up: true} }
 
-func (oneMessageStore) FindDelivery(context.Context, message.ID) (*sink.Delivery, uint16, error) {
-	return nil, 0, sink.ErrNotFound
+func (oneMessageStore) FindQueueOwner(context.Context, message.ID) (uint16, error) {
+	return 0, sink.ErrNotFound
 }
 
 func (s oneMessageStore) Get(_ context.Context, account string, _ message.ID) (message.Record, error) {

@@ -266,21 +266,15 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange
 	})
 }
 
-// FindDelivery implements sink.Queue.
-func (s *Store) FindDelivery(
-	ctx context.Context, id message.ID,
-) (d *sink.Delivery, node uint16, err error) {
-	err = s.withSnapshot(ctx, "find_delivery", func(snap *snapshot) error {
+// FindQueueOwner implements sink.Queue.
+func (s *Store) FindQueueOwner(ctx context.Context, id message.ID) (uint16, error) {
+	return s.cfg.Node, s.withSnapshot(ctx, "find_queue_owner", func(snap *snapshot) error {
 		r, err := snap.readEnvelope(id)
 		if err == nil && !r.needsDelivery() {
-			err = sink.ErrNotFound
-		}
-		if err == nil {
-			d = s.newDelivery(&r, s.cfg.Now().Node)
+			return sink.ErrNotFound
 		}
 		return err
 	})
-	return d, s.cfg.Node, err
 }
 
 const localQueue sink.QueueID = 1 // the only queue of an embedded store

@@ -117,7 +117,7 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 	if got := b.readyDeliveries(t); len(got) != 19 {
 		t.Fatalf("%d ready at the new owner, want 19", len(got))
 	}
-	if _, node, err := b.FindDelivery(context.Background(), batch[19].ID); err != nil || node != 2 {
+	if node, err := b.FindQueueOwner(context.Background(), batch[19].ID); err != nil || node != 2 {
 		t.Errorf("the scheduled message is at node %d, error %v", node, err)
 	}
 	// The frozen node resumes its heartbeats, but does not know yet that its queue was taken over.
@@ -141,15 +141,15 @@ func testFrozenNodeQueueIsTakenOver(t *testing.T, pg *pgtest.Postgres) {
 		t.Errorf("%d ready at the new owner after the late record, want 19", len(got))
 	}
 	// A queue that was taken over is deleted once it is empty.
-	scheduled, _, err := b.FindDelivery(context.Background(), batch[19].ID)
-	if err != nil {
-		t.Fatalf("find: %v", err)
+	scheduled, _, err := b.FindOwnedDeliveries(context.Background(), []message.ID{batch[19].ID})
+	if err != nil || len(scheduled) != 1 {
+		t.Fatalf("find: got %d deliveries, %v", len(scheduled), err)
 	}
 	b.markDelivered(t, got)
 	if n := b.queryInt(t, "SELECT count(*) FROM queues"); n != 3 {
 		t.Errorf("%d queues, want 3: one still has a scheduled message", n)
 	}
-	b.markDelivered(t, []*sink.Delivery{scheduled})
+	b.markDelivered(t, scheduled)
 	eventually(t, "the empty queue is deleted", func() error {
 		if queues := b.Ownership().Queues; len(queues) != 1 {
 			return fmt.Errorf("%v", queues)

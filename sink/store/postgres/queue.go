@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -104,20 +103,12 @@ func (s *Store) ReadSubqueues(
 	return deliveries, isCut, nil
 }
 
-// FindDelivery implements sink.Queue.
-func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+// FindQueueOwner implements sink.Queue.
+func (s *Store) FindQueueOwner(ctx context.Context, id message.ID) (uint16, error) {
+	const sql = "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1"
 	var node int32
-	err := s.queryRowInTx(ctx, "find_delivery", "SELECT node FROM deliveries JOIN queues USING (queue) WHERE id = $1",
-		[]any{id}, &node)
-	if err != nil {
-		return nil, 0, err
-	}
-	found, _, err := s.readDeliveries(ctx, "find_delivery",
-		"/* find_delivery */ SELECT "+deliveryColumns+" FROM deliveries WHERE id = $1", id)
-	if err != nil || len(found) == 0 {
-		return nil, 0, cmp.Or(err, sink.ErrNotFound)
-	}
-	return found[0], uint16(node), nil
+	err := s.queryRowInTx(ctx, "find_queue_owner", sql, []any{id}, &node)
+	return uint16(node), err
 }
 
 var readEnvelopesSQL = "/* read_envelopes */ SELECT " + envelopeSelectList +

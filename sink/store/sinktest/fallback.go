@@ -30,10 +30,7 @@ func (q *queueSuite) testFallbackInsert(t *testing.T) {
 	checkEqual(t, "duplicate's fallback", q.get(t, account, overdueDuplicate.ID.FallbackID()).Status, message.Canceled)
 	checkEqual(t, "stored with the first message", q.get(t, account, tomorrow.ID).Fallback != nil, false)
 
-	d, _, err := q.queue.FindDelivery(t.Context(), tomorrow.ID.FallbackID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	d := q.checkFindDelivery(t, tomorrow.ID.FallbackID(), true)
 	checkEqual(t, "due time", d.Record.ScheduledAt, tomorrow.SendAt)
 	checkEqual(t, "expiry", d.Record.ExpiresAt(), tomorrow.SendAt.Add(time.Minute+time.Hour))
 	q.recordChanges(t, sink.DeliveryChange{Delivery: d, State: d.Record.AsCanceled()})

@@ -323,8 +323,8 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			}
 			return nil
 		}},
-		{"FindDelivery", "", func(ctx context.Context) error {
-			_, _, err := s.FindDelivery(ctx, lastPending.ID)
+		{"FindQueueOwner", "", func(ctx context.Context) error {
+			_, err := s.FindQueueOwner(ctx, lastPending.ID)
 			return err
 		}},
 		{"FindByProviderID", "", func(ctx context.Context) error {

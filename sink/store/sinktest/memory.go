@@ -290,9 +290,8 @@ func (w *memoryWorkload) operations(whileQueued []StoreOperation) (operations []
 		"GetEnvelope": func(ctx context.Context, r *message.Record) error {
 			return keep(s.GetEnvelope(ctx, "", r.ID))
 		},
-		"FindDelivery": func(ctx context.Context, r *message.Record) error {
-			d, _, err := s.FindDelivery(ctx, r.ID)
-			return keep(d, err)
+		"FindQueueOwner": func(ctx context.Context, r *message.Record) error {
+			return keep(s.FindQueueOwner(ctx, r.ID))
 		},
 		"ResendHistories": func(ctx context.Context, r *message.Record) error {
 			return keep(s.ResendHistories(ctx, []message.ResendGroup{r.ResendGroup()}))

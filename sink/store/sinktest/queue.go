@@ -178,15 +178,23 @@ func (q *queueSuite) recordChanges(t testingT, changes ...sink.DeliveryChange) {
 	}
 }
 
-// checkFindDelivery calls FindDelivery and returns the delivery, or nil if none was found.
-// wantFound says whether a delivery is expected. The test fails if the result does not match.
+// checkFindDelivery returns a message's delivery, or nil if none was found. wantFound says whether a
+// delivery is expected. The test fails if the result does not match.
 func (q *queueSuite) checkFindDelivery(t testingT, id message.ID, wantFound bool) *sink.Delivery {
 	t.Helper()
-	d, node, err := q.queue.FindDelivery(context.Background(), id)
+	node, err := q.queue.FindQueueOwner(context.Background(), id)
 	if (err == nil) != wantFound || err == nil && node == 0 {
 		t.Fatalf("find %s: got node %d, error %v, want found: %v", id, node, err, wantFound)
 	}
-	return d
+
+	found, _, err := q.queue.FindOwnedDeliveries(context.Background(), []message.ID{id})
+	if err != nil || (len(found) == 1) != wantFound {
+		t.Fatalf("find %s: got %d deliveries, error %v, want found: %v", id, len(found), err, wantFound)
+	}
+	if !wantFound {
+		return nil
+	}
+	return found[0]
 }
 
 // testInsertCreatesDeliveries inserts a message that has a destination. The store must pass the
@@ -211,7 +219,7 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 		got := d.Record
 		got.AgeSinceAcceptance = want.Record.AgeSinceAcceptance
 		wantRecord := want.Record
-		if i == len(readDeliveries) { // from FindDelivery
+		if i == len(readDeliveries) { // from FindOwnedDeliveries
 			wantRecord = wantRecord.Envelope()
 		}
 		checkEqual(t, "record", got, wantRecord)

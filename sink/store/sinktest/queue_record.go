@@ -200,9 +200,8 @@ func (q *queueSuite) testChangeDestination(t *testing.T) {
 			Delivery: &deliveryWithoutDestination,
 			State:    withAttempt(d.Record.State, message.Queued, "temporary_failure"),
 		})
-		found, _, err := q.queue.FindDelivery(context.Background(), d.Record.ID)
-		if err != nil || found.Record.Destination != "second/a" {
-			t.Errorf("got %+v, error %v, want the new destination", found, err)
+		if found := q.checkFindDelivery(t, d.Record.ID, true); found.Record.Destination != "second/a" {
+			t.Errorf("got %+v, want the new destination", found)
 		}
 	}
 }

@@ -40,7 +40,7 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkStatus := func(label string, r message.Record, want message.Status) {
 		t.Helper()
 		got := s.get(t, r.Account, r.ID)
-		_, _, err := s.store.FindDelivery(ctx, r.ID)
+		_, err := s.store.FindQueueOwner(ctx, r.ID)
 		if queued := err == nil; got.Status != want || queued != want.IsPending() ||
 			want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
 			t.Errorf("%s: got status %v, error %+v, queued %v; want %v",
