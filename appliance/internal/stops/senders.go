@@ -46,20 +46,28 @@ func (s *Service) findRecentMessages(
 	ctx context.Context, owner, phoneNumber string,
 ) (recent []message.Record, firstErr error) {
 	isIncomplete := false
-	for _, channel := range []message.Channel{message.ChannelSMS, message.ChannelHTTP} {
+	list := func(channel message.Channel) []message.Record {
 		page, err := s.cfg.Store.List(ctx, message.Query{Account: owner,
 			To: phoneNumber, Channel: channel, Mode: message.LiveOnly, OmitContent: true,
 			Limit: 1000})
-		recent = append(recent, page.Records...)
 		firstErr = cmp.Or(firstErr, err)
 		isIncomplete = isIncomplete || !page.Next.IsZero()
+		return page.Records
 	}
+
+	// Planning a query is most of a STOP's cost, so one query serves both channels, unless WhatsApp
+	// messages may have crowded them out of its page.
+	isOtherChannel := func(r message.Record) bool { return r.Channel.Transport() != message.ChannelHTTP }
+	if recent = list(0); isIncomplete && slices.ContainsFunc(recent, isOtherChannel) {
+		recent = append(list(message.ChannelSMS), list(message.ChannelHTTP)...)
+	}
+	recent = slices.DeleteFunc(recent, isOtherChannel)
 	if !isIncomplete {
 		return recent, firstErr
 	}
 
 	for _, r := range s.cfg.Dispatcher.CachedMessagesTo(phoneNumber) {
-		if r.Channel.Transport() == message.ChannelHTTP {
+		if !isOtherChannel(r) {
 			recent = append(recent, r)
 		}
 	}

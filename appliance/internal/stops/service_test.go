@@ -271,6 +271,24 @@ func TestAttemptWaitsUntilTheListsHaveAStopThatWasLost(t *testing.T) {
 	})
 }
 
+func TestStopFindsAPendingSMSBehindAPageOfWhatsAppMessages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		records := []message.Record{f.newSMS("ann", phone)}
+		for range 1000 {
+			r := f.newSMS("eve", phone)
+			r.Channel = message.ChannelWhatsApp
+			records = append(records, r)
+		}
+		_, err := f.Insert(t.Context(), records)
+		f.must(err)
+
+		f.must(f.Stop(t.Context(), keyword("n", phone, "")))
+		f.must(f.Stop(t.Context(), keyword("v", phone, ""))) // eve may use it, but has sent no SMS
+		f.checkListed("[ann:n]")
+	})
+}
+
 // The fixture's store takes inserts even while it is down, like one that has returned just then.
 func TestInsertWaitsUntilTheListsHaveAStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
