@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -211,11 +212,37 @@ func (t *Tracker) cancelLocalMessage(
 		return t.confirmEarlierCancellation(ctx, r)
 	}
 
-	canceled, err := t.cancelLocalBatch(ctx, accountID, []message.ID{id})
-	if err != nil || len(canceled) == 0 {
-		return r, cmp.Or(err, httpapi.ErrNotCancelable)
+	c := &cancellation{accountID: accountID, id: id}
+	if err := t.cancellations.Do(ctx, accountID, c); err != nil {
+		return r, err
 	}
-	return cancelResultIfNotPending(canceled[0])
+	if c.result.ID.IsZero() {
+		return r, httpapi.ErrNotCancelable
+	}
+	return cancelResultIfNotPending(c.result)
+}
+
+// cancellation is one request's part of a batch. The result stays zero unless the batch cancels it.
+type cancellation struct {
+	accountID string
+	id        message.ID
+	result    message.Record
+}
+
+// cancelTogether lets the concurrent cancellations of one account share their transactions.
+func (t *Tracker) cancelTogether(ctx context.Context, batch []*cancellation) error {
+	byID := map[message.ID][]*cancellation{}
+	for _, c := range batch {
+		byID[c.id] = append(byID[c.id], c)
+	}
+
+	canceled, err := t.cancelLocalBatch(ctx, batch[0].accountID, slices.SortedFunc(maps.Keys(byID), message.ID.Compare))
+	for _, r := range canceled {
+		for _, c := range byID[r.ID] {
+			c.result = r
+		}
+	}
+	return err
 }
 
 // confirmEarlierCancellation is like cancelResultIfNotPending, for a message that this request has
