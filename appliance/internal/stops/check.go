@@ -68,12 +68,10 @@ func (s *Service) Insert(ctx context.Context, records []message.Record) ([]sink.
 		position = max(position, s.match(&records[i]).ListPosition)
 	}
 
-	// The server that responds next may be a standby that lacks the START. Any other error would
-	// last, and must not keep every account's messages from the store.
-	if position > 0 {
-		if down, ok := errors.AsType[*sink.UnavailableError](s.follow(ctx, position)); ok {
-			return nil, &sink.UnavailableError{Err: down.Err} // the insert's outcome is known
-		}
+	// After an outage, the server that responds next may be a standby that lacks the START. A fault
+	// of the lists themselves must not keep every account's messages from the store.
+	if down, ok := errors.AsType[*sink.UnavailableError](s.followIfBehind(ctx, position)); ok {
+		return nil, &sink.UnavailableError{Err: down.Err} // the insert's outcome is known
 	}
 	return s.cfg.Store.Insert(ctx, records)
 }

@@ -37,6 +37,18 @@ func (s *Service) follow(ctx context.Context, position uint64) error {
 	return nil
 }
 
+// followIfBehind is follow for a caller that must not wait while the lists take later stops.
+func (s *Service) followIfBehind(ctx context.Context, position uint64) error {
+	if position == 0 {
+		return nil
+	}
+	p, err := s.cfg.Store.StopPositions(sink.WithReservedConnections(ctx))
+	if err != nil || p.Lists >= position {
+		return err
+	}
+	return s.follow(ctx, position)
+}
+
 // followBriefly is follow for a request that succeeds without it. It reports whether the lists have
 // reached the position.
 func (s *Service) followBriefly(ctx context.Context, position uint64) bool {

@@ -314,6 +314,26 @@ func TestInsertWaitsUntilTheListsHaveAStart(t *testing.T) {
 	})
 }
 
+func TestInsertDoesNotWaitForLaterStopsOfOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		f.greet("ann", phone)
+		f.must(f.Stop(t.Context(), keyword("n", phone, "")))
+		f.store.writeDelay.Store(int64(time.Minute))
+		f.must(f.UpdateList(t.Context(), []message.Suppression{
+			{Account: "eve", Address: "+4915100000000", Reason: message.ReasonUnsubscribe},
+		}))
+
+		records, start := []message.Record{f.newSMS("ann", phone)}, time.Now()
+		results, err := f.Insert(t.Context(), records)
+		if f.must(err); time.Since(start) > 0 || results[0].State.Status != message.Suppressed {
+			t.Errorf("got %s after %v, want suppressed at once", results[0].State.Status, time.Since(start))
+		}
+		f.store.writeDelay.Store(0)
+		time.Sleep(time.Minute)
+	})
+}
+
 func TestCampaignIsLeftToItsRequestAndThenCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, true)
