@@ -175,9 +175,17 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 	return err
 }
 
+// insertForPeer can be called while this node is starting, before its Inserter is ready.
+func (s *Store) insertForPeer(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	if health := s.Database.Health(); health.FirstConnectPending {
+		return nil, &sink.UnavailableError{Err: errors.New(health.Detail)}
+	}
+	return s.cfg.Inserter.Insert(ctx, batch)
+}
+
 // registerHandlers registers the handlers for operations that other nodes forward to this node.
 func (s *Store) registerHandlers() {
-	registerHandler(s, rpcInsert, s.cfg.Inserter.Insert)
+	registerHandler(s, rpcInsert, s.insertForPeer)
 	registerHandler(s, rpcList, s.Database.List)
 	registerHandler(s, rpcSaveDeliveryChanges,
 		func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {

@@ -49,6 +49,7 @@ type databaseLinkState string // databaseLinkState is the state of a node's conn
 const (
 	linkUp         databaseLinkState = "up"
 	linkDown       databaseLinkState = "down"
+	linkUntried    databaseLinkState = "untried"    // the node is starting
 	linkBlackholed databaseLinkState = "blackholed" // requests hang without a response
 )
 
@@ -118,7 +119,7 @@ func (cluster *testCluster) nodesLoadBalancerShouldAvoid() (ids []uint16) {
 func (n *testNode) Health() sink.Health {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return sink.Health{Up: n.databaseLink == linkUp}
+	return sink.Health{Up: n.databaseLink == linkUp, FirstConnectPending: n.databaseLink == linkUntried}
 }
 
 // reachDatabaseLocked returns the error that a write gets from the node's database connection.
@@ -230,6 +231,18 @@ func TestDirectAndForwardedInsertsUseTheInserter(t *testing.T) {
 		}
 		if cluster.inserterCalls != 2 {
 			t.Errorf("got %d calls of the Inserter, want 2", cluster.inserterCalls)
+		}
+	})
+}
+
+func TestStartingNodeRefusesForwardedInsert(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		cluster.setDatabaseLinks(linkUntried)
+
+		_, err := cluster.nodes[1].store.insertForPeer(t.Context(), []message.Record{newRecord(1)})
+		if !errors.Is(err, message.ErrUnavailable) || cluster.inserterCalls > 0 {
+			t.Errorf("got %v after %d calls of the Inserter, want an outage and none", err, cluster.inserterCalls)
 		}
 	})
 }
