@@ -25,7 +25,7 @@ var fieldsWithoutSecrets = strings.Fields(`
 	Endpoints EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse
 	MemberAddresses Mode Name Object Operator Period Plan PortalHeaderNames ProviderNames Providers Reason
 	Role Scope Service SettingsChangedBy TimeZone UsageRecords
-	ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username
+	PausedAccounts ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username
 	stop.Campaign.ClientRef stop.Copies.KeyHash stop.Cutoff.ClientRef stop.Forget.AddressHash
 	stop.Forget.ServerID stop.Sender.PhoneNumber stop.Start.Key`)
 

@@ -55,7 +55,7 @@ func TestGoldenFormat(t *testing.T) {
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 7}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 8}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -64,7 +64,7 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 	}
 	// The outer key is the version of the kinds. Their original fields count as V1.
 	want := map[compat.Version]golden.FieldCounts{
-		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5, compat.V5: 1},
+		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5, compat.V5: 2},
 		compat.V2: {compat.V1: 12, compat.V3: 5, compat.V5: 1}, compat.V3: {compat.V1: 8},
 		compat.V5: {compat.V1: 42}}
 	for version := range commands {
