@@ -3571,9 +3571,9 @@ export interface operations {
                 };
             };
             /**
-             * @description The message is stopped, but its outcome is open: an attempt is in flight, the message is not stored yet, the
-             *     database is down, or WhatsApp may still report a temporary failure. The message becomes `canceled` unless an
-             *     attempt that has already started ends it. The request need not be repeated.
+             * @description The message is stopped, but its outcome is open: an attempt is in flight, the message is not stored yet or is
+             *     moving to a fallback provider, the database is down, or WhatsApp may still report a temporary failure. The message
+             *     becomes `canceled` unless an attempt that has already started ends it. The request need not be repeated.
              *
              *     The body is the message, or only its `id` if it cannot be read now.
              */

@@ -7,6 +7,7 @@ import (
 
 	"forebay/appliance/test/testenv/sim"
 	"forebay/raftstate/failover"
+	"forebay/sink/dispatch/pace"
 )
 
 // This file checks the stops: cancellations, changes to suppression lists, and erasures.
@@ -156,10 +157,17 @@ func (c *checker) checkOpenOutcomesHaveCause() {
 func (c *checker) mayBeOpen(m *storedMessage, p period) bool {
 	p.start = p.start.Add(-propagationDelay)
 	hasUnseenAttempts := c.swarm.plan.rateOf(m.planned.route) > 0 || c.hadOutage(c.queueOf(m).service, p) ||
-		m.planned.route == routeWhatsApp || m.planned.route == routeEmail
+		m.planned.route == routeWhatsApp || m.planned.route == routeEmail || c.mayBeMoving(m, p)
 
 	return m.AcceptedAt.After(p.start) || hasUnseenAttempts ||
 		slices.ContainsFunc(m.possibleRequests(), func(r vendorRequest) bool { return r.overlaps(p) })
+}
+
+// mayBeMoving reports whether a message may have been on its way to the fallback provider, because
+// its own had just failed to respond to any request. A move is recorded as an attempt is.
+func (c *checker) mayBeMoving(m *storedMessage, p period) bool {
+	recent := c.requestsTo(service(routePrimary), period{p.start.Add(-pace.FallbackDuration), p.end})
+	return m.planned.route == routePrimary && slices.ContainsFunc(recent, vendorRequest.lacksResponse)
 }
 
 func (c *checker) checkCancellationResponses() {
