@@ -13,6 +13,7 @@
 //  1. Record a stop first. Respond once the reachable nodes have applied it.
 //  2. Call Journal.Match before each insert and each attempt. A cancellation decides at once. A
 //     matching address means that the lists must be brought up to its position and then read.
+//     Wherever else the store applies the lists to a message, they must have Journal.LastLift.
 //  3. The lists follow the journal in order, in transactions that also move their position.
 //  4. The leader sweeps the store for the messages that a stop still covers, and then moves the
 //     other position.

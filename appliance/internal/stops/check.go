@@ -68,12 +68,31 @@ func (s *Service) Insert(ctx context.Context, records []message.Record) ([]sink.
 		position = max(position, s.match(&records[i]).ListPosition)
 	}
 
-	// After an outage, the server that responds next may be a standby that lacks the START. A fault
-	// of the lists themselves must not keep every account's messages from the store.
-	if down, ok := errors.AsType[*sink.UnavailableError](s.followIfBehind(ctx, position)); ok {
-		return nil, &sink.UnavailableError{Err: down.Err} // the insert's outcome is known
+	if err := s.followBeforeWrite(ctx, position); err != nil {
+		return nil, err
 	}
 	return s.cfg.Store.Insert(ctx, records)
+}
+
+// AwaitLifts does for every START and removal what Insert does for those of its records. It precedes
+// the other writes in which the store applies the lists: when a scheduled message becomes due, and
+// when a report queues a message again. Usually it costs no query.
+func (s *Service) AwaitLifts(ctx context.Context) error {
+	position := s.cfg.Cluster.Stops.Committed().LastLift()
+	if s.isKnownToBeFollowed(position) {
+		return nil
+	}
+	return s.followBeforeWrite(ctx, position)
+}
+
+// followBeforeWrite fails only if the store is unavailable, because the server that responds next may
+// be a standby that lacks a START. Any other error is that of a stop, and must not hold up the
+// messages of every account.
+func (s *Service) followBeforeWrite(ctx context.Context, position uint64) error {
+	if down, ok := errors.AsType[*sink.UnavailableError](s.followIfBehind(ctx, position)); ok {
+		return &sink.UnavailableError{Err: down.Err} // the outcome of the caller's write is known
+	}
+	return nil
 }
 
 // BeforeAttempt implements dispatch.Stops.

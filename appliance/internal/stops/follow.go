@@ -60,11 +60,16 @@ func (s *Service) followBriefly(ctx context.Context, position uint64) bool {
 // AwaitLists returns nil once the store's lists have followed this node's whole journal. Usually they
 // are known to have, and it costs no query.
 func (s *Service) AwaitLists(ctx context.Context) error {
-	last, followed := s.cfg.Cluster.Stops.Committed().Last(), s.followed.Load()
-	if last == 0 || (followed.Lists >= last && followed.ServerID == s.cfg.Store.Health().ServerID) {
+	last := s.cfg.Cluster.Stops.Committed().Last()
+	if s.isKnownToBeFollowed(last) {
 		return nil
 	}
 	return s.follow(ctx, last)
+}
+
+func (s *Service) isKnownToBeFollowed(position uint64) bool {
+	followed := s.followed.Load()
+	return position == 0 || (followed.Lists >= position && followed.ServerID == s.cfg.Store.Health().ServerID)
 }
 
 // followJournal notices a failover or a restore, and applies the stops that requests have left.

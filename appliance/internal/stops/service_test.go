@@ -314,6 +314,33 @@ func TestInsertWaitsUntilTheListsHaveAStart(t *testing.T) {
 	})
 }
 
+func TestAwaitLiftsWaitsForAStartButNotForStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		f.greet("ann", phone)
+		f.must(f.Stop(t.Context(), keyword("n", phone, "")))
+		f.store.isDown.Store(true)
+		f.must(f.AwaitLifts(t.Context())) // needs no query
+
+		f.must(f.start(keyword("n", phone, "")))
+		if err := f.AwaitLifts(t.Context()); !errors.Is(err, message.ErrUnavailable) {
+			t.Errorf("without the store: got %v, want ErrUnavailable", err)
+		}
+		f.store.isDown.Store(false)
+		f.must(f.AwaitLifts(t.Context()))
+		f.checkListed("[]")
+
+		f.store.writeDelay.Store(int64(time.Minute))
+		f.must(f.Stop(t.Context(), keyword("n", phone, "")))
+		start := time.Now()
+		if f.must(f.AwaitLifts(t.Context())); time.Since(start) > 0 {
+			t.Errorf("waited %v for a later STOP", time.Since(start))
+		}
+		f.store.writeDelay.Store(0)
+		time.Sleep(time.Minute)
+	})
+}
+
 func TestInsertDoesNotWaitForLaterStopsOfOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, true)

@@ -87,3 +87,34 @@ func TestAccountCanNeitherReadNorCancelMessageOfAnother(t *testing.T) {
 		}
 	}
 }
+
+// laggingLists lack a START, and cannot get it.
+type laggingLists struct{ Stops }
+
+func (laggingLists) AwaitLifts(context.Context) error { return message.ErrUnavailable }
+
+// reportStore collects reports.
+type reportStore struct {
+	Store
+	reports []message.Report
+}
+
+func (s *reportStore) ApplyReports(_ context.Context, reports []message.Report) error {
+	s.reports = append(s.reports, reports...)
+	return nil
+}
+
+func TestOnlyAReportThatQueuesAMessageAgainWaitsForTheLists(t *testing.T) {
+	store := &reportStore{}
+	tracker := New(Config{Store: store, Stops: laggingLists{}})
+
+	err := tracker.ApplyReports(t.Context(), []message.Report{{Status: message.Queued}})
+	if !errors.Is(err, message.ErrUnavailable) || len(store.reports) > 0 {
+		t.Errorf("a temporary failure: got %v and stored %v, want ErrUnavailable and nothing", err, store.reports)
+	}
+
+	err = tracker.ApplyReports(t.Context(), []message.Report{{Status: message.Delivered}})
+	if err != nil || len(store.reports) != 1 {
+		t.Errorf("a delivery: got %v and stored %v, want the report stored", err, store.reports)
+	}
+}

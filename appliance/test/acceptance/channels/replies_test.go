@@ -647,6 +647,28 @@ func TestKeywordAppliesAfterDatabaseOutageWithoutARepeat(t *testing.T) {
 	})
 }
 
+func TestScheduledSMSIsSentAfterAStartDuringAnOutage(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		pg := pgtest.StartPostgres(t)
+		f := startReplyFixture(t, appliancetest.WithPostgres(pg.URL()))
+		f.sendSMS(f.bob, "twilio", "sent")
+		f.replyBySMS("twilio", "SM1", "STOP")
+		id := f.bob.MustSubmit(map[string]any{"channel": "sms", "provider": "twilio", "to": acceptance.Patient,
+			"body": "Hello", "send_at": time.Now().Add(15 * time.Second)})
+		f.bob.WaitForStatus(id, "scheduled")
+		time.Sleep(time.Second)
+
+		pg.Stop(pgtest.StopImmediate)
+		f.replyBySMS("twilio", "SM2", "START")
+		time.Sleep(20 * time.Second)
+		pg.Start()
+		f.WaitForStore()
+
+		f.bob.WaitForStatus(id, "sent")
+	})
+}
+
 // No account gets Vonage's replies, so no callback shows that one is a repeat.
 func TestRepeatedStartDoesNotLiftALaterStop(t *testing.T) {
 	testenv.SkipIfShort(t)

@@ -1,0 +1,32 @@
+package delivery
+
+import (
+	"context"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+)
+
+// Stops is implemented by stops.Service.
+type Stops interface {
+	dispatch.Stops
+	AwaitLifts(ctx context.Context) error
+}
+
+// queueAfterLifts is a queue whose scheduled messages become due only once the lists have every
+// START. After an outage or a failover, the dispatcher can reach the store before the journal does.
+type queueAfterLifts struct {
+	sink.Queue
+	stops Stops
+}
+
+// MarkDueDeliveriesReady implements sink.Queue.
+func (q queueAfterLifts) MarkDueDeliveriesReady(
+	ctx context.Context, limit int,
+) (ready []*sink.Delivery, nextDue time.Duration, err error) {
+	if err := q.stops.AwaitLifts(ctx); err != nil {
+		return nil, -1, err
+	}
+	return q.Queue.MarkDueDeliveriesReady(ctx, limit)
+}
