@@ -94,10 +94,10 @@ type Store interface {
 	// repeat. Of the lists, it reads only the entries of that phone number.
 	LiftStop(ctx context.Context, optIn OptIn) error
 
-	// ListSenders returns, in any order, the accounts that have a stored message to a phone number
-	// whose message.State.CurrentProvider is provider. A store may ignore all but an account's newest
+	// ListSenders returns the accounts that have a stored message to a phone number whose
+	// message.State.CurrentProvider is provider. A store may ignore all but an account's newest
 	// 100,000 messages to the number.
-	ListSenders(ctx context.Context, provider, phoneNumber string) (accounts []string, err error)
+	ListSenders(ctx context.Context, provider, phoneNumber string) (Senders, error)
 
 	// Usage counts an account's messages, grouped and ordered by day, channel and status. Messages
 	// deleted by retention remain counted for at least UsageRetention.
@@ -341,6 +341,14 @@ func CheckInsertable(batch []message.Record) error {
 		}
 	}
 	return nil
+}
+
+// Senders is the result of Store.ListSenders.
+type Senders struct {
+	Accounts []string // in any order
+	// IsComplete means that no other account has any stored message to the number. A store that
+	// cannot tell leaves it false.
+	IsComplete bool
 }
 
 // UnavailableError means that the store is temporarily unavailable.

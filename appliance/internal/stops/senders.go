@@ -13,14 +13,32 @@ import (
 
 // findSenders returns the accounts that may have written to the person of an open STOP: only its
 // Account, if that is set. After an error, it returns those that it has found.
-//
-// A message that does not name its provider counts if its account can use the provider. The search
-// for those comes first, so that a message whose outcome is recorded meanwhile is found by one of
-// the two.
 func (s *Service) findSenders(ctx context.Context, open *stop.Stop) ([]string, error) {
-	provider, phoneNumber, owner := open.Open.Provider, open.Open.PhoneNumber, open.Account
-	recent, listErr := s.findRecentMessages(ctx, owner, phoneNumber)
-	accounts, err := s.cfg.Store.ListSenders(ctx, provider, phoneNumber)
+	// Usually all who have a message to the person are known to have sent one, and this query suffices.
+	senders, err := s.cfg.Store.ListSenders(ctx, open.Open.Provider, open.Open.PhoneNumber)
+	accounts := senders.Accounts
+	if !senders.IsComplete {
+		var possible []string
+		possible, err = s.findPossibleSenders(ctx, open)
+		accounts = append(accounts, possible...)
+	}
+
+	if open.Account != "" {
+		accounts = slices.DeleteFunc(accounts, func(a string) bool { return a != open.Account })
+	}
+	slices.Sort(accounts)
+	return slices.Compact(accounts), err
+}
+
+// findPossibleSenders also counts a message that does not name its provider, if its account can use
+// the provider. The search for those comes first, so that a message whose outcome is recorded
+// meanwhile is found by one of the two.
+func (s *Service) findPossibleSenders(ctx context.Context, open *stop.Stop) ([]string, error) {
+	provider, phoneNumber := open.Open.Provider, open.Open.PhoneNumber
+	recent, listErr := s.findRecentMessages(ctx, open.Account, phoneNumber)
+	senders, err := s.cfg.Store.ListSenders(ctx, provider, phoneNumber)
+
+	accounts := senders.Accounts
 	for i := range recent {
 		r := &recent[i]
 		if r.CurrentProvider == "" && mayHaveArrived(&r.State) &&
@@ -28,12 +46,7 @@ func (s *Service) findSenders(ctx context.Context, open *stop.Stop) ([]string, e
 			accounts = append(accounts, r.Account)
 		}
 	}
-
-	if owner != "" {
-		accounts = slices.DeleteFunc(accounts, func(a string) bool { return a != owner })
-	}
-	slices.Sort(accounts)
-	return slices.Compact(accounts), errors.Join(listErr, err)
+	return accounts, errors.Join(listErr, err)
 }
 
 // findRecentMessages returns the newest SMS to a person, and those that this node is sending. After

@@ -77,9 +77,9 @@ func (s *testStore) LiftStop(ctx context.Context, optIn sink.OptIn) error {
 	return s.write(func() error { return s.Store.LiftStop(ctx, optIn) })
 }
 
-func (s *testStore) ListSenders(ctx context.Context, provider, number string) (accounts []string, err error) {
-	err = s.do(func() error { accounts, err = s.Store.ListSenders(ctx, provider, number); return err })
-	return accounts, err
+func (s *testStore) ListSenders(ctx context.Context, provider, number string) (senders sink.Senders, err error) {
+	err = s.do(func() error { senders, err = s.Store.ListSenders(ctx, provider, number); return err })
+	return senders, err
 }
 
 func (s *testStore) CountSuppressions(ctx context.Context, account string) (count int, err error) {

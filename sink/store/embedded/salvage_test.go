@@ -77,7 +77,7 @@ func TestStopAndStartWorkAfterSalvage(t *testing.T) {
 		}
 		salvaged.open()
 		defer salvaged.close()
-		if senders, err := salvaged.ListSenders(t.Context(), "sms", "+491"); len(senders) != 1 {
+		if senders, err := salvaged.ListSenders(t.Context(), "sms", "+491"); len(senders.Accounts) != 1 {
 			t.Errorf("senders: got %v, %v", senders, err)
 		}
 		for _, want := range []int{1, 0} {

@@ -410,7 +410,7 @@ func senderKeyPrefix(provider, to, account string) []byte {
 // only a hash of the recipient, and then jumps to the next account.
 func (d *database) ListSenders(
 	ctx context.Context, provider, phoneNumber string,
-) (accounts []string, err error) {
+) (senders sink.Senders, err error) {
 	prefix := sendersKeyPrefix(provider, phoneNumber)
 	err = d.withSnapshot(ctx, "list_senders", func(snap *snapshot) error {
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
@@ -420,7 +420,7 @@ func (d *database) ListSenders(
 			next, ids := append(key, 0), []message.ID{idFromKey(key)}
 			err := d.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
 				if r.CurrentProvider == provider && r.To == phoneNumber {
-					accounts = append(accounts, r.Account)
+					senders.Accounts = append(senders.Accounts, r.Account)
 					next = append(key[:len(key)-idLen], bytes.Repeat([]byte{0xff}, idLen+1)...)
 				}
 				return nil
@@ -432,5 +432,5 @@ func (d *database) ListSenders(
 		}
 		return nil
 	})
-	return accounts, err
+	return senders, err
 }

@@ -102,19 +102,20 @@ func (s *Store) List(ctx context.Context, q message.Query) (message.Page, error)
 }
 
 // ListSenders implements sink.Store.
-func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) ([]string, error) {
-	var inSource []string
+func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) (sink.Senders, error) {
+	inSource := sink.Senders{IsComplete: true}
 	err := s.importOnDemand(ctx, func() (_ []message.ID, err error) {
 		inSource, err = s.cfg.Import.ListSenders(ctx, provider, phoneNumber)
 		return nil, err
 	})
 	if err != nil {
-		return nil, err
+		return sink.Senders{}, err
 	}
-	accounts, err := s.listSenders(ctx, provider, phoneNumber)
-	accounts = append(accounts, inSource...)
+
+	stored, err := s.listSenders(ctx, provider, phoneNumber)
+	accounts := slices.Concat(stored.Accounts, inSource.Accounts)
 	slices.Sort(accounts)
-	return slices.Compact(accounts), err
+	return sink.Senders{Accounts: slices.Compact(accounts), IsComplete: stored.IsComplete && inSource.IsComplete}, err
 }
 
 // FindByProviderID implements sink.Store.

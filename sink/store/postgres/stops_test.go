@@ -3,6 +3,7 @@ package postgres
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -165,4 +166,29 @@ func TestImportCopiesStopPositions(t *testing.T) {
 			})
 		})
 	}
+}
+
+func testSendersAreCompleteUntilAnotherAccountWrites(t *testing.T, pg *pgtest.Postgres) {
+	const phone = "+15005550006"
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	write := func(account string, state message.State) {
+		r := f.gen.record("text")
+		r.Channel, r.To, r.Destination = message.ChannelHTTP, phone, "sms"
+		r.Account, r.State = account, state
+		f.insert(t, r)
+	}
+	wantComplete := func(want bool) {
+		t.Helper()
+		got, err := f.ListSenders(t.Context(), "sms", phone)
+		if err != nil || !slices.Equal(got.Accounts, []string{"ann"}) || got.IsComplete != want {
+			t.Errorf("got %+v and %v, want ann alone, and IsComplete = %v", got, err, want)
+		}
+	}
+
+	write("ann", message.State{Status: message.Sent, SentAt: time.Now(), CurrentProvider: "sms"})
+	write("ann", message.State{Status: message.Queued})
+	wantComplete(true)
+
+	write("eve", message.State{Status: message.Queued})
+	wantComplete(false)
 }

@@ -55,6 +55,7 @@ func TestStoreScenarios(t *testing.T) {
 		{"outcomes do not deadlock with reports", testOutcomesDoNotDeadlockWithReports},
 		{"lists are locked before their entries", testListsAreLockedBeforeTheirEntries},
 		{"failed advance changes nothing", testFailedAdvanceChangesNothing},
+		{"senders are complete until another account writes", testSendersAreCompleteUntilAnotherAccountWrites},
 		{"rejected entry is logged", testRejectedEntryIsLogged},
 		{"adoption resets stop positions", testAdoptionResetsStopPositions},
 		{"frozen node loses its locks", testFrozenNodeLosesItsLocks},

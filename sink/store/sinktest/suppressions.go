@@ -551,9 +551,10 @@ func (s *storeSuite) testListSenders(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		slices.Sort(got)
+		slices.Sort(got.Accounts)
 		slices.Sort(want)
-		checkEqual(t, "senders through "+provider, got, want)
+		checkEqual(t, "senders through "+provider, got.Accounts, want)
+		checkEqual(t, "complete, although others have written to the number", got.IsComplete, false)
 	}
 	quiet, busy, other := s.newAccount(), s.newAccount(), s.newAccount()
 	id := send(quiet, phone, "a", 1)
