@@ -2,6 +2,7 @@ package guarantees
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -193,6 +194,48 @@ func TestOptOutAfterErasureSurvivesRepeatedErasure(t *testing.T) {
 
 		ann.WaitForStatus(ann.MustSubmit(smsTo(1, time.Now())), "suppressed")
 		bob.WaitForStatus(bob.MustSubmit(smsTo(1, time.Now())), "sent")
+	})
+}
+
+// A reference can name a person. One that other people's messages have too must keep stopping those.
+func TestErasureTakesNumberAndOwnReferenceOutOfRaftFiles(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		const ownReference, sharedReference = "reminder-for-patient-1", "spring-sale"
+		f := acceptance.NewTenantFixture(t)
+		n := appliancetest.Start(t, f.Configure)
+		ann := f.AddTenant(n, "ann", "plain")
+		submitAndCancel := func(reference string, people ...int) {
+			for _, person := range people {
+				m := smsTo(person, time.Now().Add(time.Hour))
+				m["client_ref"] = reference
+				ann.MustSubmit(m)
+			}
+			if status, text := ann.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+reference, ""); status/100 != 2 {
+				t.Fatalf("cancel: got %d %s", status, text)
+			}
+		}
+		wantInRaft := func(want bool, texts ...string) {
+			t.Helper()
+			for _, text := range texts {
+				files := acceptance.FindOnDisk(t, n, text)
+				if (slices.Contains(files, "raft.db") || slices.Contains(files, "snapshot")) != want {
+					t.Errorf("%s is in %q, want it in Raft's files: %v", text, files, want)
+				}
+			}
+		}
+
+		submitAndCancel(ownReference, 1)
+		submitAndCancel(sharedReference, 1, 2)
+		optOut(t, ann, 1)
+		wantInRaft(true, acceptance.PhoneNumber(1), ownReference, sharedReference)
+
+		_, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: acceptance.PhoneNumber(1)})
+		must(t, "erase", err)
+		time.Sleep(time.Minute)
+
+		wantInRaft(false, acceptance.PhoneNumber(1), ownReference)
+		wantInRaft(true, sharedReference)
 	})
 }
 
