@@ -147,6 +147,20 @@ func (c *checker) mayHaveLostKey(id string) bool {
 	return m != nil && m.is("duplicate") && c.failovers.anyOverlaps(m.AcceptedAt, afterTheRun)
 }
 
+// mayBeOfLostResend is mayHaveLostKey for a resend, whose request has the ID of the original webhook.
+func (c *checker) mayBeOfLostResend(r vendorRequest) bool {
+	if r.route != routeURL || !c.failovers.anyOverlaps(r.start, afterTheRun) {
+		return false
+	}
+	for id, m := range c.byID {
+		if m.ResendOf != "" && c.mayHaveLostKey(id) && !m.AcceptedAt.After(r.start) &&
+			c.webhookID(m) == r.id && m.To == c.destinationOf(r) {
+			return true
+		}
+	}
+	return false
+}
+
 // mayHaveLostDeliveries reports whether a request may be for a delivery that a failover has lost. If
 // its event has been stopped, that is stored again as canceled and maybe_sent, and so without deliveries.
 func (c *checker) mayHaveLostDeliveries(r vendorRequest) bool {

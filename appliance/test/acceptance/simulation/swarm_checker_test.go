@@ -219,7 +219,7 @@ func (c *checker) indexRequests() {
 		switch candidates := c.possibleSenders(r, copiesOf[key]); {
 		case len(candidates) == 0:
 			c.orphans = append(c.orphans, r)
-		case len(candidates) == 1 && !c.mayHaveLostDeliveries(r):
+		case len(candidates) == 1 && !c.mayHaveLostDeliveries(r) && !c.mayBeOfLostResend(r):
 			candidates[0].requests = append(candidates[0].requests, r)
 		default:
 			for _, m := range candidates {
