@@ -295,8 +295,12 @@ func (s State) Merge(update State) State {
 		merged.FailedAt = time.Time{}
 	}
 
-	merged.RecipientStates = mergeRecipientStates(s.RecipientStates, update.RecipientStates)
-	merged.reconcileWithRecipients(s.Status)
+	// After a failover, an email that was sent can be stored again as a duplicate. Usage counts the
+	// recipients, so its late outcome would have them billed twice.
+	if s.Status != Duplicate {
+		merged.RecipientStates = mergeRecipientStates(s.RecipientStates, update.RecipientStates)
+		merged.reconcileWithRecipients(s.Status)
+	}
 	return merged
 }
 

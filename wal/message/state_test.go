@@ -188,6 +188,21 @@ func TestMergeHandlesRetriesAndStaleUpdates(t *testing.T) {
 	}
 }
 
+func TestLateOutcomeLeavesTheRecipientsOfADuplicateAlone(t *testing.T) {
+	withRecipients := func(status, ofRecipients Status) State {
+		return State{Status: status, RecipientStates: []RecipientState{
+			{Address: "a@example.org", Status: ofRecipients}, {Address: "b@example.org", Status: ofRecipients},
+		}}
+	}
+
+	merged := withRecipients(Duplicate, Queued).Merge(withRecipients(Sent, Sent))
+	for i := range 2 {
+		if got := merged.RecipientStatus(i); got != Duplicate {
+			t.Errorf("recipient %d counts as %s, want duplicate", i, got)
+		}
+	}
+}
+
 // TestMergingStatesKeepsNewerAttemptList checks that Merge picks the newer of two attempt lists of
 // equal length. A newer list is not always longer, because only a fixed number of recent attempts
 // is kept.
