@@ -35,6 +35,7 @@ type swarmHistory struct {
 	requests  []vendorRequest // in order of arrival
 	downloads []vendorRequest
 	deferrals []time.Time // when the relay deferred a recipient, of an email that it does not know yet
+	refusals  []time.Time // likewise, when it refused one for good
 	reports   []deliveryReport
 	callbacks []receivedCallback
 

@@ -96,6 +96,7 @@ func (s *relaySession) Logout() error                        { return nil }
 func (s *relaySession) Rcpt(address string, _ *smtp.RcptOptions) error {
 	switch {
 	case isGoneAddress(address):
+		s.vendors.record(func(h *swarmHistory) { h.refusals = append(h.refusals, time.Now()) })
 		return &smtp.SMTPError{Code: 550, EnhancedCode: smtp.EnhancedCode{5, 1, 1}, Message: "no such user"}
 	case isBusyAddress(address) && time.Now().Unix()%6 < 3 && !s.vendors.isHealthy.Load():
 		s.vendors.record(func(h *swarmHistory) { h.deferrals = append(h.deferrals, time.Now()) })

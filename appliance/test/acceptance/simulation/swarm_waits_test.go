@@ -504,6 +504,11 @@ func (c *checker) busyPeriodsOf(q queue) periods {
 			for _, r := range requests {
 				busy = append(busy, period{r.start, r.start.Add(turnsPerRequest * interval)})
 			}
+			if q.route == routeEmail { // an attempt can end before the relay gets its email
+				for _, at := range slices.Concat(c.swarm.deferrals, c.swarm.refusals) {
+					busy = append(busy, period{at, at.Add(interval)})
+				}
+			}
 		}
 
 		if q.route.isSMS() && !c.swarm.plan.hasVendorQueue(q.route) {
