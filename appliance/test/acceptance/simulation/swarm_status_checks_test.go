@@ -401,21 +401,24 @@ func (c *checker) checkUsage() {
 	}
 }
 
-// withLateRecipients moves recipients from expired to sent, as far as late outcomes explain the
-// usage. An email with several recipients stays expired after such an outcome.
+// withLateRecipients moves recipients from expired and canceled to sent, as far as late outcomes
+// explain the usage. An email with several recipients keeps its status after such an outcome.
 func (c *checker) withLateRecipients(want tally, state accountState) tally {
-	lateCount := 0
-	for _, m := range c.messages {
-		isExpiredEmail := m.planned.account == state.account && len(m.planned.recipients) > 1 && m.is("expired")
-		if isExpiredEmail && c.mayRecordOutcomeLate(m, m.messageView) {
-			lateCount += len(m.planned.recipients)
+	moved := maps.Clone(want)
+	for _, status := range []string{"expired", "canceled"} {
+		lateCount := 0
+		for _, m := range c.messages {
+			isEndedEmail := m.planned.account == state.account && len(m.planned.recipients) > 1 && m.is(status)
+			if isEndedEmail && c.mayRecordOutcomeLate(m, m.messageView) {
+				lateCount += len(m.planned.recipients)
+			}
 		}
+
+		count := min(lateCount, max(0, want["email "+status]-state.usage["email "+status]))
+		moved.add("email", status, -count)
+		moved.add("email", "sent", count)
 	}
 
-	moved := maps.Clone(want)
-	count := min(lateCount, max(0, want["email expired"]-state.usage["email expired"]))
-	moved.add("email", "expired", -count)
-	moved.add("email", "sent", count)
 	maps.DeleteFunc(moved, func(_ string, count int) bool { return count == 0 })
 	return moved
 }
