@@ -211,7 +211,8 @@ func TestErasureTakesNumberAndOwnReferenceOutOfRaftFiles(t *testing.T) {
 				m["client_ref"] = reference
 				ann.MustSubmit(m)
 			}
-			if status, text := ann.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+reference, ""); status/100 != 2 {
+			status, text := ann.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+reference, "")
+			if status/100 != 2 {
 				t.Fatalf("cancel: got %d %s", status, text)
 			}
 		}
