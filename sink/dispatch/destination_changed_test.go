@@ -72,12 +72,11 @@ func TestEndpointChangeSendsOrCancelsPendingMessages(t *testing.T) {
 					if queue.pendingCount() != 304 {
 						t.Fatalf("%d messages are pending, want 304", queue.pendingCount())
 					}
-					want := message.Canceled
-					endpoint.service.Store(nil)
+					want, service := message.Canceled, (*string)(nil)
 					if changesURL {
-						want = message.Delivered
-						endpoint.service.Store(new("webhook:new:443"))
+						want, service = message.Delivered, new("webhook:new:443")
 					}
+					endpoint.service.Store(service)
 					if err := h.DestinationChanged(t.Context(), "acme", "webhook:ep_a"); err != nil {
 						t.Fatal(err)
 					}
