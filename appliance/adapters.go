@@ -33,14 +33,14 @@ func (d laterDispatcher) CachedMessagesTo(recipient string) []message.Record {
 	return d.node.delivery.Dispatcher.CachedMessagesTo(recipient)
 }
 
-// directStore is this node's direct connection to the store, whose inserts go through package stops.
-// That is built after package forwarding.
+// directStore is this node's direct connection to the store, whose inserts go through the packages
+// reports and stops. Those are built after package forwarding.
 type directStore struct{ node *Appliance }
 
 func (s directStore) Health() sink.Health { return s.node.store.Health() }
 
 func (s directStore) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
-	return s.node.stops.Insert(ctx, batch)
+	return s.node.reports.Insert(ctx, s.node.stops, batch)
 }
 
 // earlyWAL is the WAL for the components that can append before the public API serves. In a new WAL,

@@ -98,7 +98,9 @@ func (c *stableClient) useMessages() {
 	c.call("GET /usage/acme?month="+time.Now().UTC().Format("2006-01"), "")
 
 	n.BackUp(filepath.Join(c.t.TempDir(), "backup"))
+	n.Request("PUT", "/v1/suppressions/+0001", "")
 	c.call("POST /erasures", `{"to":"+0001"}`)
+	c.call("POST /erasures", `{"to":"+0001","remove_opt_outs":true}`)
 	c.call("POST /erasures", `{"account":"acme"}`)
 }
 

@@ -186,6 +186,10 @@ var commandExamples = map[string]commandExample{
 	"add_stop": {uncharged: true, build: func(_ *commandDriver, n int) any {
 		return stop.Add{Stops: []stop.Stop{exampleStop(n)}, Now: exampleTime}
 	}},
+	// There is one record for each provider that the operator has configured.
+	"set_reply_url": {operatorOnly: true, uncharged: true, build: func(_ *commandDriver, n int) any {
+		return setReplyURL{Provider: "sms", URL: ReplyURL{Revision: fmt.Sprint(n)}}
+	}},
 	"finalize_upgrade": {operatorOnly: true, build: func(*commandDriver, int) any {
 		return finalizeUpgrade{Version: 1}
 	}},

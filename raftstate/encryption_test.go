@@ -27,7 +27,8 @@ var fieldsWithoutSecrets = strings.Fields(`
 	Role Scope Service SettingsChangedBy TimeZone UsageRecords
 	PausedAccounts ErrorCode ErrorMessage FirstRevision From IfRevision PhoneNumberID Provider Revision Username
 	stop.Campaign.ClientRef stop.Copies.KeyHash stop.Cutoff.ClientRef stop.Forget.AddressHash
-	stop.Forget.ServerID stop.Sender.PhoneNumber stop.Start.Key`)
+	stop.Forget.ServerID stop.Sender.PhoneNumber stop.Start.Key stop.Sender.NumberID
+	FormerTokenHash ReplyURLs`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {

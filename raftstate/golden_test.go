@@ -33,6 +33,7 @@ func TestGoldenFormat(t *testing.T) {
 	golden.Check(t, compat.V2, func(g *golden.File) {
 		g.Shape("snapshot.database", fence.State{})
 		g.Shape("command claim_database", fence.OwnershipClaim{})
+		g.Shape("command set_reply_url", setReplyURL{})
 		g.Shape("command lease", limiter.Request{})
 		g.Shape("snapshot.limiter.sessions.last_response", limiter.Response{})
 		g.Shape("snapshot.accounts.accounts{string}", account.StoredAccount{})
@@ -55,7 +56,7 @@ func TestGoldenFormat(t *testing.T) {
 }
 
 func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
-	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 8}, state{})
+	golden.CheckFieldCounts(t, golden.FieldCounts{compat.V1: 236, compat.V2: 12, compat.V3: 5, compat.V5: 11}, state{})
 	commands := map[compat.Version][]any{}
 	for _, kind := range commandKinds {
 		cmd, _ := kind.decode([]byte("null"))
@@ -66,7 +67,7 @@ func TestNewFieldsDeclareTheirFormatVersion(t *testing.T) {
 	want := map[compat.Version]golden.FieldCounts{
 		compat.V1: {compat.V1: 390, compat.V2: 13, compat.V3: 5, compat.V5: 2},
 		compat.V2: {compat.V1: 12, compat.V3: 5, compat.V5: 1}, compat.V3: {compat.V1: 8},
-		compat.V5: {compat.V1: 42}}
+		compat.V5: {compat.V1: 49}}
 	for version := range commands {
 		golden.CheckFieldCounts(t, want[version], commands[version]...)
 	}

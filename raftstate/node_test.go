@@ -238,6 +238,7 @@ forebay_raft_commands_total{kind="resolve_conflicts"} 0
 forebay_raft_commands_total{kind="revoke_key"} 0
 forebay_raft_commands_total{kind="rotate_webhook_secret"} 0
 forebay_raft_commands_total{kind="set_provider_health"} 0
+forebay_raft_commands_total{kind="set_reply_url"} 0
 forebay_raft_commands_total{kind="settings"} 1
 forebay_raft_commands_total{kind="update_account"} 2
 forebay_raft_commands_total{kind="update_platform"} 0

@@ -125,6 +125,7 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		if suppression := r.SuppressionForFailure(); suppression.Reason != "" {
 			e.Suppressions = append(e.Suppressions, suppression)
 		}
+		e.collectProviderOptOut(r)
 	}
 	e.Suppressions = append(e.Suppressions, r.SuppressionsForRejectedRecipients(previousState)...)
 
@@ -145,6 +146,17 @@ func (e *SideEffects) CollectFromChange(r *message.Record, previousState *messag
 		e.checkFields(&derived[i], r, previousState)
 	}
 	return derived
+}
+
+func (e *SideEffects) collectProviderOptOut(r *message.Record) {
+	hasFailed := r.Status == message.Failed || r.Status == message.Undelivered
+	if !hasFailed || !r.Error.IsOptOut() || e.Hooks.Router == nil {
+		return
+	}
+	entry := e.Hooks.Router.ProviderOptOut(r)
+	if entry.Reason != "" && (entry.Scope != message.ScopeAll || e.Format.Current() >= compat.V5) {
+		e.Suppressions = append(e.Suppressions, entry)
+	}
 }
 
 func (e *SideEffects) collectUsage(r *message.Record, previousState *message.State) {

@@ -31,6 +31,10 @@ type Router interface {
 	// IsAccountDeleted reports whether an account is known to have been deleted. Like NewCallback,
 	// it runs inside a transaction.
 	IsAccountDeleted(account string) bool
+	// ProviderOptOut returns the entry of message.ProvidersAccount that records an opt-out of r's
+	// recipient at r's provider, or the zero value if that provider has no fallback. Like NewCallback,
+	// it runs inside a transaction.
+	ProviderOptOut(r *message.Record) message.Suppression
 }
 
 // DeliveryListener learns when a store has deliveries (messages to be sent). The dispatcher

@@ -12,8 +12,12 @@ type callbackRouter func(*message.Record) *message.Record
 
 func (f callbackRouter) NewCallback(r *message.Record) *message.Record { return f(r) }
 func (callbackRouter) Destination(*message.Message) string             { return "" }
-func (callbackRouter) IsAccountDeleted(string) bool                    { return false }
-func (callbackRouter) IsProviderDown(*message.Record) bool             { return false }
+func (callbackRouter) ProviderOptOut(*message.Record) message.Suppression {
+	return message.Suppression{}
+}
+
+func (callbackRouter) IsAccountDeleted(string) bool        { return false }
+func (callbackRouter) IsProviderDown(*message.Record) bool { return false }
 
 // TestStatusChangesCreateCallbacks checks which statuses get a callback for each state transition.
 func TestStatusChangesCreateCallbacks(t *testing.T) {

@@ -29,7 +29,7 @@ type ImportSource interface {
 	ReadMessages(ctx context.Context, ids []message.ID) (_ ImportBatch, rest []message.ID, _ error)
 	// List, ListSenders and FindByProviderID are as in Store.
 	List(ctx context.Context, q message.Query) (message.Page, error)
-	ListSenders(ctx context.Context, provider, phoneNumber string) (Senders, error)
+	ListSenders(ctx context.Context, via, address string) (Senders, error)
 	FindByProviderID(ctx context.Context, c message.Channel, providerIDs ...string) ([]message.Record, error)
 	// Remove closes the source and deletes its files.
 	Remove() error

@@ -48,7 +48,7 @@ func (r *Reply) Validate() error {
 	return nil
 }
 
-// OptIn is the SMS reply START. It takes back the suppression entries of PhoneNumber that name
+// OptIn is the reply START. It takes back the suppression entries of PhoneNumber that name
 // Provider, and whose CreatedAt is not after ReceivedAt.
 type OptIn struct {
 	Provider, PhoneNumber string

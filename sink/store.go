@@ -86,6 +86,10 @@ type Store interface {
 	// starts at the position from; see message.Suppression.Cursor.
 	ListSuppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
 
+	// FindSuppressions returns the entries that any of the accounts has for any of the normalized
+	// addresses. Those of one account and address are in the order of the list.
+	FindSuppressions(ctx context.Context, accounts, addresses []string) ([]message.Suppression, error)
+
 	// ListSuppressionAccounts returns, in any order, the accounts that have ever had an entry in
 	// their suppression list. Deleting an account does not delete its list.
 	ListSuppressionAccounts(ctx context.Context) ([]string, error)
@@ -94,10 +98,10 @@ type Store interface {
 	// repeat. Of the lists, it reads only the entries of that phone number.
 	LiftStop(ctx context.Context, optIn OptIn) error
 
-	// ListSenders returns the accounts that have a stored message to a phone number whose
-	// message.State.CurrentProvider is provider. A store may ignore all but an account's newest
-	// 100,000 messages to the number.
-	ListSenders(ctx context.Context, provider, phoneNumber string) (Senders, error)
+	// ListSenders returns the accounts that have a stored message to a normalized address whose
+	// message.Record.SentThrough is via. A store may ignore all but an account's newest 100,000
+	// messages to the address.
+	ListSenders(ctx context.Context, via, address string) (Senders, error)
 
 	// Usage counts an account's messages, grouped and ordered by day, channel and status. Messages
 	// deleted by retention remain counted for at least UsageRetention.
@@ -269,6 +273,8 @@ type Health struct {
 	Up bool
 	// DownSince is when the store was first found to be down. It is zero while Up is true.
 	DownSince time.Time
+	// UpSince is when the store was last found to be up again. It is zero if it has never been down.
+	UpSince time.Time
 
 	FirstConnectPending bool   // the first connection attempt has neither succeeded nor failed yet
 	Kind                string // "postgres" or "embedded"
@@ -346,7 +352,7 @@ func CheckInsertable(batch []message.Record) error {
 // Senders is the result of Store.ListSenders.
 type Senders struct {
 	Accounts []string // in any order
-	// IsComplete means that no other account has any stored message to the number. A store that
+	// IsComplete means that no other account has any stored message to the address. A store that
 	// cannot tell leaves it false.
 	IsComplete bool
 }

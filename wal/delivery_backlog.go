@@ -22,6 +22,7 @@ type DeliveryBacklog struct {
 type deliveryCounters struct {
 	byChannel [message.NumPriorities]backlogCounters
 	byAccount backlogCounters
+	reports   int // see Log.CountReports
 }
 
 // backlogCounters has an entry for each name whose count is above zero.
@@ -38,6 +39,9 @@ func (c *deliveryCounters) add(
 	payload []byte, priority message.Priority, acceptedAt message.NodeInstant, delta int,
 ) {
 	m := message.PeekLeadingFields(payload)
+	if m.IsReport() {
+		c.reports += delta
+	}
 	if m.Channel == message.ChannelArchive || m.Test {
 		return
 	}
@@ -72,6 +76,13 @@ func (l *Log) DeliveryBacklogByChannel(priority message.Priority) map[string]Del
 // DeliveryBacklogByAccount returns the non-empty backlogs, by account ID.
 func (l *Log) DeliveryBacklogByAccount() map[string]DeliveryBacklog {
 	return l.readBacklogCounters(&l.prefetch.deliveries.byAccount, message.Critical, message.Low)
+}
+
+// CountReports returns how many of this node's messages in the WAL belong to message.ReportsAccount.
+func (l *Log) CountReports() int {
+	l.prefetch.mu.Lock()
+	defer l.prefetch.mu.Unlock()
+	return l.prefetch.deliveries.reports
 }
 
 // readBacklogCounters reads counters that cover the priorities from first to last.

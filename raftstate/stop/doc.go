@@ -1,5 +1,5 @@
 // Package stop is the journal of stops. A stop is a cancellation, an erasure, or a change to a
-// suppression list, including the SMS keywords STOP and START.
+// suppression list, including the keywords STOP and START.
 //
 // Once a stop is acknowledged, no attempt starts that it forbids, whatever happens to the store or
 // to any one node. Raft keeps the recent stops in order. The store keeps the whole lists, and how

@@ -78,9 +78,8 @@ type removalKey struct {
 }
 
 type keywordKey struct {
-	account string
-	sender  Sender
-	isStart bool
+	account, provider, phoneNumber string
+	isStart                        bool
 }
 
 // idIndexes finds the stops by ID that erase, or those that do not.
@@ -153,7 +152,7 @@ func (x *indexes) set(s *Stop, present bool) {
 	}
 	if sender := s.sender(); sender != nil {
 		setAddress(s.Account, sender.PhoneNumber)
-		x.keywords.set(keywordKey{s.Account, *sender, s.Start != nil}, s, present)
+		x.keywords.set(keywordKey{s.Account, sender.Provider, sender.PhoneNumber, s.Start != nil}, s, present)
 	}
 	if s.Start != nil {
 		x.startsByKey.set(textKey{s.Account, s.Start.Key}, s, present)
@@ -179,7 +178,7 @@ func (x *indexes) updateOpenProviders(account string, sender Sender) {
 
 // lastKeyword returns the sender's last START or open STOP, or nil.
 func (x *indexes) lastKeyword(account string, sender Sender, isStart bool) *Stop {
-	return x.keywords.last(keywordKey{account, sender, isStart})
+	return x.keywords.last(keywordKey{account, sender.Provider, sender.PhoneNumber, isStart})
 }
 
 // lastRemovals returns the last removal of e's address from all scopes, and the last from e's

@@ -65,12 +65,12 @@ func removalFrom(scope message.SuppressionScope, account string, at int) Stop {
 }
 
 func open(owner, provider string, at int) Stop {
-	return Stop{Account: owner, At: second(at), Open: &Sender{provider, number}}
+	return Stop{Account: owner, At: second(at), Open: &Sender{Provider: provider, PhoneNumber: number}}
 }
 
 func start(owner, provider string, at int) Stop {
 	return Stop{Account: owner, At: second(at),
-		Start: &Start{Sender: Sender{provider, number}, Key: fmt.Sprint(provider, at), KeyTTL: time.Hour}}
+		Start: &Start{Sender: Sender{Provider: provider, PhoneNumber: number}, Key: fmt.Sprint(provider, at), KeyTTL: time.Hour}}
 }
 
 func erasing(s Stop) Stop { s.Erases = true; return s }
@@ -284,5 +284,21 @@ func TestJournalFromSnapshotBehavesLikeTheOriginal(t *testing.T) {
 	}
 	if !reflect.DeepEqual(d.indexes, newIndexes()) || d.shares.bytes != 0 || len(d.positionByNonce) != 0 {
 		t.Errorf("the empty journal has %d bytes and the indexes %+v", d.shares.bytes, d.indexes)
+	}
+}
+
+func TestForgetSparesAStopThatItsErasureHasNotSeen(t *testing.T) {
+	j := NewJournal()
+	add := func(index uint64, s Stop) uint64 {
+		s.Nonce = index
+		return j.Apply(Add{Stops: []Stop{s}}, Commit{Index: index})[0]
+	}
+	position := add(1, Stop{Open: &Sender{Provider: "p", PhoneNumber: number}})
+
+	if add(2, Stop{Forget: &Forget{Address: number, FirstUnseen: position}}); !j.HasAddress(number) {
+		t.Error("the unseen STOP is gone")
+	}
+	if add(3, Stop{Forget: &Forget{Address: number, FirstUnseen: position + 1}}); j.HasAddress(number) {
+		t.Error("the STOP that was seen is still there")
 	}
 }

@@ -18,8 +18,8 @@ type Match struct {
 	Cancellation *Stop
 	// ListPosition is that of the last stop that names one of the recipients, or 0.
 	ListPosition uint64
-	// Open has the open STOPs that the recipient of a live SMS has sent, and that no START and no
-	// removal by the message's account has lifted. It has only the last of each owner and provider.
+	// Open has the open STOPs of the recipient whose scope includes a live message, and that no START
+	// and no removal by the message's account has lifted. It has only the last of each owner and provider.
 	Open []*Stop
 }
 
@@ -147,11 +147,12 @@ func (j *Journal) matchRecipient(r *message.Record, address string, m *Match) {
 			continue
 		}
 		m.ListPosition = max(m.ListPosition, last.Position)
-		if r.Test || !r.IsSMS() {
+		if r.Test {
 			continue
 		}
 		for _, provider := range j.openProviders[textKey{owner, address}] {
-			if open := j.lastKeyword(owner, Sender{provider, address}, false); !j.isLiftedFor(r.Account, open) {
+			open := j.lastKeyword(owner, Sender{Provider: provider, PhoneNumber: address}, false)
+			if (open.Open.IsOnWhatsApp() || r.IsSMS()) && !j.isLiftedFor(r.Account, open) {
 				m.Open = append(m.Open, open)
 			}
 		}

@@ -185,7 +185,7 @@ func TestOpenStopAppliesUntilItIsLifted(t *testing.T) {
 
 // mixedStop returns the nth stop of an account that sends all kinds.
 func mixedStop(n int) Stop {
-	sender := Sender{"p", fmt.Sprint("+1303", 1_000_000+n)}
+	sender := Sender{Provider: "p", PhoneNumber: fmt.Sprint("+1303", 1_000_000+n)}
 	return []Stop{
 		cancelWithCopies("a", sms("a", idAt(n, 1), withKey(fmt.Sprint(n)))), erasing(cancel("", idAt(n, 1))),
 		cutoff("a", fmt.Sprint(n), n, idAt(n, 1), idAt(n, 2), idAt(n, 3)), optOut("a", n, sender.PhoneNumber),

@@ -45,7 +45,7 @@ func (s *Stop) size() int64 {
 		}
 	}
 	if sender := s.sender(); sender != nil {
-		size += keywordBytes + textBytes(sender.Provider, sender.PhoneNumber)
+		size += keywordBytes + textBytes(sender.Provider, sender.PhoneNumber, sender.NumberID)
 	}
 	if s.Start != nil {
 		size += textBytes(s.Start.Key)

@@ -80,11 +80,25 @@ type ListChange struct {
 
 // Sender is a person who has sent a keyword through a provider.
 type Sender struct {
-	Provider    string `json:"provider"`
-	PhoneNumber string `json:"phone_number"` // in E.164 format
+	Provider string `json:"provider"`
+	// PhoneNumber is in E.164 format. On WhatsApp, it may also be a user ID in lowercase.
+	PhoneNumber string `json:"phone_number"`
+	// NumberID is the ID of the WhatsApp number to which the person has written. It is empty for SMS.
+	NumberID string `json:"number_id,omitzero"`
 }
 
-// Keyword is the SMS reply STOP or START. Providers repeat their requests. In doubt, the person
+// IsOnWhatsApp reports whether the keyword came by WhatsApp, and not by SMS.
+func (s Sender) IsOnWhatsApp() bool { return s.NumberID != "" }
+
+// Scope returns the scope of the entries that the sender's STOP adds.
+func (s Sender) Scope() message.SuppressionScope {
+	if s.IsOnWhatsApp() {
+		return message.ScopeAll
+	}
+	return message.ScopeSMS
+}
+
+// Keyword is the reply STOP or START. Providers repeat their requests. In doubt, the person
 // stays opted out: every STOP applies, but a START applies only once, and only to the STOPs that
 // were received before it.
 type Keyword struct {
@@ -110,6 +124,9 @@ type Forget struct {
 	Campaigns []Campaign `json:"campaigns,omitzero"` // those whose last message has been erased
 	// AddressHash is a keyed hash of Address, by which the entries are found after a restore.
 	AddressHash string `json:"address_hash,omitzero"`
+	// FirstUnseen is the first position whose effect the erasure may have missed, or 0. If a stop from there
+	// on names Address, the person may have opted out meanwhile, and the Forget has no effect.
+	FirstUnseen uint64 `json:"first_unseen,omitzero"`
 	// ServerID is the database server on which the erasure has already removed the entries.
 	ServerID string `json:"server_id,omitzero"`
 }

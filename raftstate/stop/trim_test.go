@@ -183,7 +183,7 @@ func TestHeapStaysWithinTheLimit(t *testing.T) {
 	testenv.SkipIfShort(t)
 	testenv.SkipIfRace(t, testenv.TooSlowToRace)
 	const limit = minJournalBytes
-	senderOf := func(n int) Sender { return Sender{"provider", fmt.Sprint("+1303", 1_000_000+n)} }
+	senderOf := func(n int) Sender { return Sender{Provider: "provider", PhoneNumber: fmt.Sprint("+1303", 1_000_000+n)} }
 	for shape, stopFor := range map[string]func(n int) Stop{
 		"ID":       func(n int) Stop { return cancel("acme", idAt(n, 1)) },
 		"same ID":  func(int) Stop { return cancel("acme", idAt(1, 1)) },

@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"cmp"
+	"strings"
 	"time"
 
 	"forebay/raftstate/breaker"
@@ -171,7 +172,7 @@ func (d *Dispatcher) CachedMessagesTo(address string) (envelopes []message.Recor
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, entry := range d.resources.entries {
-		if entry.Delivery != nil && entry.Record.To == address && !entry.Record.Test {
+		if entry.Delivery != nil && strings.EqualFold(entry.Record.To, address) && !entry.Record.Test {
 			envelopes = append(envelopes, entry.Record.Envelope())
 		}
 	}

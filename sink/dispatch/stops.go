@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"forebay/sink"
@@ -20,6 +21,9 @@ type Stops interface {
 	IsBeingCanceled(r *message.Record) bool
 }
 
+// ErrFallbackBarred means that a message must return from its fallback, and wait for its own provider.
+var ErrFallbackBarred = errors.New("the recipient has opted out at the message's own provider")
+
 // checkStops returns the change that the stops make to a delivery. If they allow an attempt, the
 // change can still leave out some of an email's recipients.
 func (d *Dispatcher) checkStops(
@@ -32,6 +36,12 @@ func (d *Dispatcher) checkStops(
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		return d.changeForExpiryLocked(delivery), true
+	case errors.Is(err, ErrFallbackBarred) && !mayHaveBeenSent(&state):
+		c = newFallbackChannelChange(delivery, d.ownProviderOf(&delivery.Record))
+		scheduleRetry(&c, sink.HoldReasonRetry, maxOutageBackoff, 0)
+		return c, true
+	case errors.Is(err, ErrFallbackBarred): // only a report or the TTL can end the message
+		return newDeferral(delivery, sink.HoldReasonRetry, deliveryReportTimeout), true
 	case err != nil:
 		return newDeferral(delivery, sink.HoldReasonRetry, maxPause+d.jitter.Below(maxPause)), true
 	}

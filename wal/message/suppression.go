@@ -18,13 +18,22 @@ type Suppression struct {
 	Reason    string           `json:"reason"`
 	CreatedAt time.Time        `json:"created_at"` // when the entry was added, in whole seconds
 	Scope     SuppressionScope `json:"scope" since:"2"`
-	// Provider is the HTTP provider through which the recipient replied STOP, and through which
-	// START removes the entry. It is empty for all other entries, and requires ScopeSMS. A further
-	// STOP advances CreatedAt, so that a START which came between the two cannot remove the entry.
+	// Provider is the provider through which the recipient replied STOP, and through which START
+	// removes the entry. It is empty for all other entries. It requires ScopeSMS or, from format
+	// version 5 on, ScopeAll. A further STOP advances CreatedAt, so that a START which came between
+	// the two cannot remove the entry.
 	Provider string `json:"provider,omitzero" since:"2"`
 	// OnlyScope limits a removal to the entries whose scope is Scope, whatever their Provider.
 	OnlyScope bool `json:"-" db:"-"`
 }
+
+// ProvidersAccount is the Account of the entries that say who has opted out at a provider. They bar
+// that provider's fallbacks for all accounts, and suppress nothing. No real account can have that name.
+const ProvidersAccount = "(providers)"
+
+// IsPlain reports whether the entry has neither a scope nor a provider. The stores keep such entries
+// apart from the others.
+func (s *Suppression) IsPlain() bool { return s.Scope == ScopeAll && s.Provider == "" }
 
 // Cursor returns the entry's position in its list, which is ordered by address, scope and provider.
 // An address alone is the position of its first entry. No address contains a comma.
@@ -77,6 +86,24 @@ func (m *Message) SuppressionScope() SuppressionScope {
 		return ScopeBulkEmail
 	}
 	return ScopeAll
+}
+
+// IsBlockedOnlyByPlainEntries reports whether a check of the message can skip all entries that have a
+// scope or a provider. The message must have its Parts.
+func (m *Message) IsBlockedOnlyByPlainEntries() bool {
+	return m.Channel != ChannelWhatsApp && m.SuppressionScope() == ScopeAll
+}
+
+// SentThrough returns where the recipient's STOP would arrive: the name of an HTTP provider, or the ID
+// of a WhatsApp number. It returns "" if the record does not say.
+func (r *Record) SentThrough() string {
+	if r.Channel.Transport() == ChannelHTTP {
+		return r.CurrentProvider
+	}
+	if numberID, _, found := strings.Cut(r.ProviderID, " "); found && r.Channel == ChannelWhatsApp {
+		return numberID
+	}
+	return ""
 }
 
 func (p *ChannelFields) hasUnsubscribeLink() bool {
@@ -154,12 +181,13 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 //   - A test message ignores all entries. Its status would otherwise reveal to a test key who is on
 //     the list.
 func (r *Record) ApplySuppression(entry Suppression) {
-	isExempt, cause := entry.Reason == ReasonUnsubscribe && r.Priority == Critical, entry.Reason
-	if entry.Scope != ScopeAll {
-		isExempt, cause = entry.Scope != r.SuppressionScope(), cause+", scope "+string(entry.Scope)
-	}
-	if r.Test || isExempt {
+	if r.IsExemptFrom(entry) {
 		return
+	}
+
+	cause := entry.Reason
+	if entry.Scope != ScopeAll {
+		cause += ", scope " + string(entry.Scope)
 	}
 	failure := &Failure{Code: "suppressed", Category: "recipient",
 		Message: entry.Address + suppressedText + cause + ")."}
@@ -169,6 +197,15 @@ func (r *Record) ApplySuppression(entry Suppression) {
 	}
 	r.State = r.State.AsCanceled()
 	r.Status, r.FailedAt, r.Error = Suppressed, time.Now().UTC().Truncate(time.Millisecond), failure
+}
+
+// IsExemptFrom reports whether the message ignores an entry of its recipient; see
+// Record.ApplySuppression.
+func (m *Message) IsExemptFrom(entry Suppression) bool {
+	if entry.Scope != ScopeAll {
+		return m.Test || entry.Scope != m.SuppressionScope()
+	}
+	return m.Test || (entry.Reason == ReasonUnsubscribe && m.Priority == Critical)
 }
 
 // suppressedText precedes the entry's reason, for which a Failure has no field.
@@ -193,7 +230,7 @@ var suppressionReasonByCode = map[string]string{
 
 // CodeOptedOut is the Failure code of a message whose recipient has opted out at the provider. It
 // says nothing about the provider's health. Forebay would not see such an opt-out lifted, so it
-// leaves the enforcement to the provider.
+// leaves the enforcement to the provider; but see ProvidersAccount.
 const CodeOptedOut = "opted_out"
 
 // SuppressRuleText is the Message of the only failure with CodeOptedOut that adds the recipient to

@@ -84,6 +84,11 @@ func (a Admin) providerOperations() []admin.Operation {
 			return a.TestProvider(req, req.Param("provider"), body.To)
 		}),
 	}, {
+		Route: "POST /providers/:provider/revoke-reply-url", Summary: "revoke the reply URL of provider :provider",
+		MinRole: admin.RoleAdmin,
+		Command: "provider revoke-reply-url NAME",
+		Handle:  a.revokeReplyURL,
+	}, {
 		Route: routePollTestReports, Summary: "return the reports about a provider test",
 		HandleOnNode: admin.NodeHandlerWithBody(a.pollLocalTestReports),
 	}, {

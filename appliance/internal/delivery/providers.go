@@ -3,6 +3,7 @@ package delivery
 import (
 	"cmp"
 	"slices"
+	"time"
 
 	"forebay/raftstate/account"
 	"forebay/sink"
@@ -168,4 +169,32 @@ func (rt *Router) Destination(m *message.Message) string {
 		return sink.TestChannelName + ":" + destination
 	}
 	return destination
+}
+
+// ProviderOptOut implements sink.Router. No email provider reports opt-outs.
+func (rt *Router) ProviderOptOut(r *message.Record) message.Suppression {
+	channels := rt.ActiveChannels.Load()
+	if !channels.hasFallback || !r.Channel.HasProviders() || r.Channel == message.ChannelEmail || r.Test {
+		return message.Suppression{}
+	}
+
+	provider := r.CurrentProvider
+	if provider == "" {
+		provider = rt.providerFor(&r.Message)
+	}
+	if channels.providers[provider].Fallback == "" {
+		return message.Suppression{}
+	}
+	return message.Suppression{Account: message.ProvidersAccount, Address: r.NormalizedRecipients()[0],
+		Scope: r.SuppressionScope(), Provider: provider, Reason: message.ReasonUnsubscribe, CreatedAt: time.Now()}
+}
+
+// ProvidersBefore returns the providers in whose place r's current one would send it. There are none
+// unless r has moved to a fallback.
+func (rt *Router) ProvidersBefore(r *message.Record) []string {
+	if r.CurrentProvider == "" || r.Channel == message.ChannelEmail {
+		return nil
+	}
+	chain := rt.fallbackChain(rt.providerFor(&r.Message))
+	return chain[:max(slices.Index(chain, r.CurrentProvider), 0)]
 }

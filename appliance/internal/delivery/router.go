@@ -15,6 +15,7 @@ import (
 	"forebay/sink/channel/email"
 	"forebay/sink/channel/webhook"
 	"forebay/sink/outbound"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -24,6 +25,7 @@ type RouterConfig struct {
 	Version  string       // the Forebay version, for the User-Agent header
 	Network  sink.Network // nil means the operating system's network
 	Cluster  *raftstate.Node
+	Format   *compat.Tracker
 	Settings config.Source
 	Notifier *Notifier
 	Pauses   EndpointPauses

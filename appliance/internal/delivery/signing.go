@@ -55,43 +55,6 @@ func (rt *Router) ReportToken(provider string, id message.ID) (string, error) {
 	return gateway.NewReportToken(id, mac), nil
 }
 
-// ReplyToken returns the token that authenticates the replies that an HTTP provider passes on.
-// owner is the account whose number they were sent to, or "" if the provider takes no account
-// settings. An operator revokes the token by replacing the provider's token. An account does so by
-// removing its settings: if it lost its replies by fixing a rejected token, it would not notice.
-//
-// The error wraps message.ErrNotFound if no such token is valid. Other errors mean that this node
-// lacks the credentials, or the cluster's signing secret.
-func (rt *Router) ReplyToken(provider string, owner message.AccountID) (string, error) {
-	settings := rt.ActiveChannels.Load().providers[provider].HTTP
-	purpose := "reply/" + provider + "/" + settings.Token.Reveal()
-	if owner != "" || len(settings.AccountSettings) > 0 {
-		own := rt.cfg.Cluster.Access.ProviderSettings(owner, provider)
-		if !own.IsSet() || !rt.MayOwnNumberAt(provider, owner) {
-			return "", fmt.Errorf("read the account's settings: %w", message.ErrNotFound)
-		}
-		purpose = "account reply/" + provider + "/" + string(owner) + "/" + own.FirstRevision
-	} else if settings.TokenFile != "" && settings.Token == "" {
-		return "", fmt.Errorf("read %s: %w", settings.TokenFile, message.ErrUnavailable)
-	}
-	mac, err := rt.tokenMAC(purpose, message.ID{})
-	if err != nil {
-		return "", err
-	}
-	return gateway.NewReplyToken(mac, string(owner)), nil
-}
-
-// replyURL returns the URL to which a provider must pass on replies, or "" if it has none.
-func (rt *Router) replyURL(provider string, owner message.AccountID) string {
-	settings := rt.ActiveChannels.Load().providers[provider].HTTP
-	publicURL := rt.cfg.Settings.RunningConfig().HTTP.PublicURL
-	token, err := rt.ReplyToken(provider, owner)
-	if !settings.HasReplies() || publicURL == "" || err != nil {
-		return ""
-	}
-	return gateway.HookURL(publicURL, provider, token)
-}
-
 func (rt *Router) tokenMAC(purpose string, id message.ID) ([]byte, error) {
 	signingSecret, err := rt.cfg.Cluster.SigningSecret()
 	if err == nil && signingSecret == "" {

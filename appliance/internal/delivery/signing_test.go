@@ -36,8 +36,8 @@ func TestReplyTokenOfOneAccountDoesNotSignForAnother(t *testing.T) {
 		router := &Router{cfg: RouterConfig{Cluster: cluster}}
 		router.ActiveChannels.Store(&ChannelSet{hasPerAccountProvider: true,
 			providers: map[string]config.Provider{"own": {Channel: "http", AccountSettings: []string{"token"}}}})
-		ofAnn, annErr := router.ReplyToken("own", "ann")
-		ofEve, eveErr := router.ReplyToken("own", "eve")
+		ofAnn, annErr := router.replyToken("own", "ann")
+		ofEve, eveErr := router.replyToken("own", "eve")
 		if annErr != nil || eveErr != nil {
 			t.Fatal(annErr, eveErr)
 		}

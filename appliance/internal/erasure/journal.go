@@ -20,7 +20,8 @@ import (
 //	                    of a person                   of an account
 //	first               cancel the IDs in the WALs    a cutoff
 //	before each batch   erase the IDs
-//	last                stop.Forget                   a cutoff that erases
+//	last                stop.Forget, unless           a cutoff that erases
+//	                    opt-outs are kept
 //
 // A stop that erases comes only after its messages are counted, because a message that it covers is
 // stored as a tombstone.
@@ -109,28 +110,28 @@ func distinctCampaigns(campaigns []stop.Campaign) []stop.Campaign {
 }
 
 // forgetPerson removes a person whose messages are erased from the suppression lists and from the
-// journal. campaigns are those of the erased messages.
-func (e *Eraser) forgetPerson(ctx context.Context, queries []message.Query, campaigns []stop.Campaign) error {
+// journal, and returns how many opt-outs it has kept. campaigns are those of the erased messages.
+func (e *Eraser) forgetPerson(
+	ctx context.Context, queries []message.Query, campaigns []stop.Campaign, removesOptOuts bool,
+) (kept int, _ error) {
 	campaigns, err := e.findEmptyCampaigns(ctx, distinctCampaigns(campaigns))
 	if err != nil {
-		return err
+		return 0, err
 	}
 	for chunk := range slices.Chunk(campaigns, stop.MaxEntries) {
 		if err := e.record(ctx, stop.Stop{Forget: &stop.Forget{Campaigns: chunk}}); err != nil {
-			return err
+			return 0, err
 		}
 	}
 
-	isDone := map[string]bool{"": true} // a recipient that no list can have is normalized to ""
-	for _, q := range queries {
-		if address := message.NormalizeRecipient(q.To); !isDone[address] {
-			isDone[address] = true
-			if err := e.forgetAddress(ctx, address); err != nil {
-				return err
-			}
+	for _, address := range listedAddresses(queries) {
+		n, err := e.forgetAddress(ctx, address, removesOptOuts)
+		if err != nil {
+			return 0, err
 		}
+		kept += n
 	}
-	return nil
+	return kept, nil
 }
 
 // findEmptyCampaigns returns the campaigns of which no message is left, so that their cutoffs stop

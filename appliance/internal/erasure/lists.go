@@ -3,12 +3,15 @@ package erasure
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
 	"time"
 
 	"forebay/raftstate/stop"
+	"forebay/sink"
+	"forebay/sink/channel/whatsapp"
 	"forebay/wal/message"
 )
 
@@ -19,31 +22,94 @@ const listPageSize = 1000
 // can be restored only while the node is stopped.
 func (e *Eraser) serverID() string { return cmp.Or(e.cfg.Store.Health().ServerID, e.processID) }
 
-// forgetAddress removes a normalized address from all suppression lists, and then from the journal.
-func (e *Eraser) forgetAddress(ctx context.Context, address string) error {
-	// A node may be applying an earlier stop, which would put the address back after the removal.
-	serverID := e.serverID()
+const keptOptOutsNotice = "The recipient's opt-outs stay in the suppression lists, so that no account writes to " +
+	"them again. To remove those too, erase again with --remove-opt-outs. "
+
+// listedAddresses returns the addresses under which the lists can have the person of the queries. A STOP
+// on WhatsApp adds each spelling of a number.
+func listedAddresses(queries []message.Query) (addresses []string) {
+	for _, q := range queries {
+		if address := message.NormalizeRecipient(q.To); address != "" {
+			addresses = append(addresses, whatsapp.Spellings(address)...)
+		}
+	}
+	slices.Sort(addresses)
+	return slices.Compact(addresses)
+}
+
+// findEntries returns the addresses' entries in all suppression lists, including those of deleted accounts.
+func (e *Eraser) findEntries(ctx context.Context, addresses ...string) (entries []message.Suppression, _ error) {
 	if err := e.cfg.Stops.AwaitLists(ctx); err != nil {
-		return err
+		return nil, err
 	}
 
-	accounts, err := e.cfg.Store.ListSuppressionAccounts(ctx) // including deleted ones
+	ctx = sink.WithDurableReads(ctx) // an entry may be absent because of a removal whose commit has failed
+	accounts, err := e.cfg.Store.ListSuppressionAccounts(ctx)
 	if err != nil {
-		return err
+		return nil, err
+	}
+	slices.Sort(accounts)
+	for chunk := range slices.Chunk(accounts, listPageSize) {
+		found, err := e.cfg.Store.FindSuppressions(ctx, chunk, addresses)
+		if err != nil {
+			return nil, err
+		}
+		entries = append(entries, found...)
+	}
+	return entries, nil
+}
+
+// isOptOut reports whether an entry keeps an account from writing to someone who does not want it to. A
+// bounce is nobody's wish. An imported unsubscribe is often a manual entry.
+func (e *Eraser) isOptOut(entry message.Suppression) bool {
+	return entry.Reason != message.ReasonBounce &&
+		!e.cfg.Cluster.Access.IsAccountDeleted(message.AccountID(entry.Account))
+}
+
+// forgetAddress removes a normalized address from the suppression lists, and returns how many opt-outs it
+// has kept. If there are none, it removes the address from the journal too.
+func (e *Eraser) forgetAddress(ctx context.Context, address string, removesOptOuts bool) (kept int, _ error) {
+	serverID, position := e.serverID(), e.cfg.Cluster.Stops.Committed().Last()
+	entries, err := e.findEntries(ctx, address)
+	if err != nil {
+		return 0, err
+	}
+
+	// A removal takes all entries of a scope, so one that shares its scope with an opt-out stays.
+	removalOf := func(entry message.Suppression) message.Suppression {
+		return message.Suppression{Account: entry.Account, Address: address, Scope: entry.Scope, OnlyScope: true}
+	}
+	isKept := map[message.Suppression]bool{}
+	for _, entry := range entries {
+		if !removesOptOuts && e.isOptOut(entry) {
+			isKept[removalOf(entry)] = true
+			kept++
+		}
 	}
 	var removals []message.Suppression
-	for _, account := range accounts {
-		removals = append(removals, message.Suppression{Account: account, Address: address})
-	}
-	if err := e.cfg.Store.UpdateSuppressions(ctx, removals, 0); err != nil {
-		return err
+	for _, entry := range entries {
+		if !isKept[removalOf(entry)] {
+			removals = append(removals, removalOf(entry))
+		}
 	}
 
+	// The journal keeps the person's stops, so it must also have the removals that follow them.
+	if kept > 0 {
+		for _, removal := range slices.Compact(removals) {
+			err = errors.Join(err, e.cfg.Stops.UpdateList(ctx, []message.Suppression{removal}))
+		}
+		return kept, err
+	}
+
+	if err := e.cfg.Store.UpdateSuppressions(ctx, removals, 0); err != nil {
+		return 0, err
+	}
 	hash, err := e.cfg.Stops.HashAddress(address)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	return e.recordForget(ctx, &stop.Forget{Address: address, AddressHash: hash, ServerID: serverID})
+	return 0, e.recordForget(ctx, &stop.Forget{Address: address, AddressHash: hash, ServerID: serverID,
+		FirstUnseen: position + 1})
 }
 
 // recordForget fails without a quorum if the journal has the address. This node records the stop
@@ -135,7 +201,7 @@ func (e *Eraser) isAddedAfter(forget *stop.Stop, entry message.Suppression) bool
 		return c.Reason != "" && c.Account == entry.Account && c.Address == entry.Address && c.Scope == entry.Scope
 	}
 	return slices.ContainsFunc(e.stopsAfter(forget), func(s *stop.Stop) bool {
-		isOpenStop := s.Open != nil && s.Open.PhoneNumber == entry.Address && entry.Scope == message.ScopeSMS
+		isOpenStop := s.Open != nil && s.Open.PhoneNumber == entry.Address && entry.Scope == s.Open.Scope()
 		return isOpenStop || slices.ContainsFunc(s.Entries, addsEntry)
 	})
 }

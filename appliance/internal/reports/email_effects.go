@@ -95,7 +95,7 @@ func (h *Handler) addRecipientCallback(
 // concerns only the recipient that it names. Otherwise the first recipient stands for the email.
 func reportsForStore(r *message.Record, report email.Report) (reports []message.Report) {
 	converted := message.Report{Channel: message.ChannelEmail, ID: r.ID,
-		Status: message.Undelivered, At: time.Now(), Failure: report.Failure}
+		Status: message.Undelivered, At: cmp.Or(report.ReceivedAt, time.Now()), Failure: report.Failure}
 	if report.Failure == nil {
 		converted.Status = message.Delivered
 	} else if report.Failure.Code == message.ReasonBounce {

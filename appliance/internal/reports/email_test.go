@@ -133,8 +133,8 @@ func TestBounceAffectsOnlyAccountsThatItsSourceIsTrustedFor(t *testing.T) {
 		h := newUnconfiguredHandler(Config{Store: store, Tracker: store, Channels: noCallbackURL{}})
 		isTrustedFor := func(account string) bool { return account == trusted }
 
-		err := h.applyEmailReports(t.Context(), reportSourceIMAP, []email.Report{bounce}, isTrustedFor, 0)
-		if err != nil || len(store.reports) != want || len(store.suppressions) != want {
+		err := h.applyEmailReports(t.Context(), reportSourceIMAP, []email.Report{bounce}, isTrustedFor, 0)[0]
+		if errors.Is(err, email.ErrUntrustedMailbox) != (want == 0) || len(store.reports) != want || len(store.suppressions) != want {
 			t.Errorf("trusted for %s: got reports %v and suppressions %v, error %v; want %d of each",
 				trusted, store.reports, store.suppressions, err, want)
 		}

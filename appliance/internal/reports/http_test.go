@@ -54,6 +54,11 @@ func (plainTokens) ReplyToken(_ string, owner message.AccountID) (string, error)
 	return gateway.NewReplyToken([]byte(hashText(string(owner))), string(owner)), nil
 }
 
+func (p plainTokens) IsReplyToken(provider string, owner message.AccountID, token string) (bool, error) {
+	valid, err := p.ReplyToken(provider, owner)
+	return token == valid, err
+}
+
 func (plainTokens) ReportToken(_ string, id message.ID) (string, error) {
 	return gateway.NewReportToken(id, []byte(hashText(id.String()))), nil
 }

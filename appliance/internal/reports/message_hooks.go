@@ -1,6 +1,7 @@
 package reports
 
 import (
+	"cmp"
 	"strings"
 	"sync"
 	"time"
@@ -63,25 +64,26 @@ func (c *messageHookCounts) getLocked(hook messageHook) hookCount {
 	return c.older[hook]
 }
 
-// add counts a request about a message of the given account, which may be empty.
+// add counts a request about a message of the given account, which is empty if the request could not
+// find out.
 func (c *messageHookCounts) add(hook messageHook, account string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	count := c.getLocked(hook).count + 1
+	served := c.getLocked(hook)
 	if c.newer == nil || len(c.newer) >= maxCountedHooks {
 		c.newer, c.older = map[messageHook]hookCount{}, c.newer
 	}
-	c.newer[hook] = hookCount{strings.Clone(account), count}
+	c.newer[hook] = hookCount{cmp.Or(strings.Clone(account), served.account), served.count + 1}
 }
 
-// waitingReports limits the requests in progress at each message's report URL, which
+// openReports limits the requests in progress at each message's report URL, which
 // messageHookCounts has not counted yet. The zero value is ready to use.
-type waitingReports struct {
+type openReports struct {
 	mu     sync.Mutex
 	counts map[message.ID]int
 }
 
-func (w *waitingReports) tryAdd(id message.ID) bool {
+func (w *openReports) tryAdd(id message.ID) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.counts[id] == freeRequestsPerMessage {
@@ -94,7 +96,7 @@ func (w *waitingReports) tryAdd(id message.ID) bool {
 	return true
 }
 
-func (w *waitingReports) remove(id message.ID) {
+func (w *openReports) remove(id message.ID) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.counts[id]--; w.counts[id] == 0 {

@@ -133,6 +133,15 @@ func (t *reportStatsTracker) recordMessageMatch(source string) {
 	t.lastMatchTimeBySource[source] = time.Now()
 }
 
+// recordMatch counts a report about an email, given its error from applyEmailReports.
+func (t *reportStatsTracker) recordMatch(source string, err error) {
+	if err == nil {
+		t.recordMessageMatch(source)
+	} else if isUnmatched(err) {
+		t.recordUnmatched(source)
+	}
+}
+
 func (t *reportStatsTracker) recordUnmatched(source string) {
 	t.counter.WithLabelValues(source, string(reportUnmatched)).Inc()
 }

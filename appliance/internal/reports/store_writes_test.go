@@ -2,13 +2,13 @@ package reports
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/config"
 	"forebay/httpapi"
 	"forebay/raftstate"
 	"forebay/sink"
@@ -72,7 +72,7 @@ func applyBounces(ctx context.Context, h *Handler, count int) error {
 		reports[i] = email.Report{ID: message.ID{1, byte(i)}, Address: "ann@example.org", IsFirsthand: true,
 			Failure: &message.Failure{Code: message.ReasonBounce}}
 	}
-	return h.applyEmailReports(ctx, reportSourceSendGrid, reports, func(string) bool { return true }, 0)
+	return errors.Join(h.applyEmailReports(ctx, reportSourceSendGrid, reports, isTrustedForAll, 0)...)
 }
 
 func TestConcurrentRequestsShareTransactions(t *testing.T) {
@@ -81,8 +81,7 @@ func TestConcurrentRequestsShareTransactions(t *testing.T) {
 		kinds   []string
 	}{
 		"HTTP": {func(ctx context.Context, h *Handler) error {
-			_, err := h.applyHTTPReport(ctx, httpHook{provider: &config.Provider{}, source: reportSourceHTTP},
-				message.Report{})
+			_, err := h.applyHTTPReport(ctx, "sms", message.Report{})
 			return err
 		}, []string{"reports"}},
 		"WhatsApp": {func(ctx context.Context, h *Handler) error {

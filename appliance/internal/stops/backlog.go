@@ -8,7 +8,6 @@ import (
 	"sync"
 
 	"forebay/raftstate/stop"
-	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -170,7 +169,7 @@ func (s *Service) isLifted(ctx context.Context, change stop.ListChange, serverID
 
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	entries, err := sink.FindSuppressions(ctx, s.cfg.Store, change.Account, change.Address)
+	entries, err := s.cfg.Store.FindSuppressions(ctx, []string{change.Account}, []string{change.Address})
 	return err == nil && isSameServer() && !slices.ContainsFunc(entries, func(e message.Suppression) bool {
 		return e.Scope == change.Scope && e.Provider == change.Provider
 	})

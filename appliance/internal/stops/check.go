@@ -3,6 +3,7 @@ package stops
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -97,6 +98,22 @@ func (s *Service) followBeforeWrite(ctx context.Context, position uint64) error 
 
 // BeforeAttempt implements dispatch.Stops.
 func (s *Service) BeforeAttempt(ctx context.Context, r *message.Record) (message.State, error) {
+	if !r.Channel.UsesSuppressionList() || r.Test {
+		return s.applyJournal(ctx, r)
+	}
+
+	if err := s.awaitReports(ctx, r); err != nil {
+		return r.State, err
+	}
+	state, err := s.applyJournal(ctx, r)
+	if err == nil && state.Status.IsPending() {
+		err = s.checkFallback(ctx, r)
+	}
+	return state, err
+}
+
+// applyJournal returns the state that the journal and the lists give r.
+func (s *Service) applyJournal(ctx context.Context, r *message.Record) (message.State, error) {
 	m := s.match(r)
 	switch {
 	case isLeftToRequest(m.Cancellation):
@@ -113,12 +130,13 @@ func (s *Service) BeforeAttempt(ctx context.Context, r *message.Record) (message
 
 	state, err := s.applyLists(ctx, *r, m.ListPosition)
 	for _, open := range m.Open {
-		if err != nil || !state.Status.IsPending() || !s.cfg.Channels.CanSendThrough(r.Account, open.Open.Provider) {
+		entries := s.stopEntries(open, []string{r.Account})
+		if err != nil || !state.Status.IsPending() || r.IsExemptFrom(entries[0]) || !s.canWriteTo(r.Account, open.Open) {
 			continue
 		}
 
 		// The store may have lost the account's earlier message, so this one counts in its place.
-		entry := listStop(r.Account, stopEntries(open, []string{r.Account}))
+		entry := listStop(r.Account, entries)
 		entry.At, entry.IsLate = open.At, true
 		if err = s.changeLists(ctx, entry); err == nil {
 			state, err = s.applyLists(ctx, *r, s.match(r).ListPosition)
@@ -137,16 +155,15 @@ func (s *Service) applyLists(ctx context.Context, r message.Record, position uin
 		}
 	}
 
+	entries, err := s.cfg.Store.FindSuppressions(ctx, []string{r.Account}, r.NormalizedRecipients())
+	if err != nil {
+		return r.State, fmt.Errorf("read suppression list: %w", err)
+	}
+
 	r.RecipientStates = slices.Clone(r.RecipientStates)
-	for _, address := range r.NormalizedRecipients() {
-		entries, err := sink.FindSuppressions(ctx, s.cfg.Store, r.Account, address)
-		if err != nil {
-			return r.State, err
-		}
-		for _, entry := range entries {
-			if r.Status.IsPending() {
-				r.ApplySuppression(entry)
-			}
+	for _, entry := range entries {
+		if r.Status.IsPending() {
+			r.ApplySuppression(entry)
 		}
 	}
 	return r.State, nil

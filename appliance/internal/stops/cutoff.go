@@ -17,12 +17,17 @@ const (
 	lastIDTimeout = 500 * time.Millisecond
 )
 
-// Operations returns the operation that other nodes call in NewCutoff.
+// Operations returns the operations that other nodes call.
 func (s *Service) Operations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeLastID, Summary: "report the ID of the last accepted message",
 		HandleOnNode: admin.NewNodeHandler(func(context.Context, admin.NodeRequest) (message.ID, error) {
 			return s.cfg.WAL.LastAcceptedID(), nil
+		}),
+	}, {
+		Route: routeCountReports, Summary: "count the reports that wait for the store",
+		HandleOnNode: admin.NewNodeHandler(func(context.Context, admin.NodeRequest) (int, error) {
+			return s.cfg.WAL.CountReports(), nil
 		}),
 	}}
 }

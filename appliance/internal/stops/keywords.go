@@ -13,7 +13,8 @@ import (
 
 // openStop returns a stop that shares no memory with the keyword's request, which it may outlive.
 func openStop(k stop.Keyword) stop.Stop {
-	sender := stop.Sender{Provider: strings.Clone(k.Sender.Provider), PhoneNumber: strings.Clone(k.Sender.PhoneNumber)}
+	sender := stop.Sender{Provider: strings.Clone(k.Sender.Provider), PhoneNumber: strings.Clone(k.Sender.PhoneNumber),
+		NumberID: strings.Clone(k.Sender.NumberID)}
 	return stamped(stop.Stop{At: k.ReceivedAt, Account: strings.Clone(k.Owner), Open: &sender})
 }
 
@@ -30,10 +31,15 @@ func (s *Service) Start(ctx context.Context, k stop.Keyword, key string, keyTTL 
 	return err
 }
 
-// Stop blocks the SMS of the number's owner, or else of every account that has written to the person
-// through the provider. After an error, this node keeps trying, because most outages last longer
-// than Twilio's retries.
+// Stop adds the person to the list of the number's owner, or else of every account that has written
+// to the person from that number. After an error, this node keeps trying, because most outages last
+// longer than Twilio's retries.
 func (s *Service) Stop(ctx context.Context, k stop.Keyword) error {
+	// Only WhatsApp says when a reply was sent. Other times are those of two nodes' clocks.
+	if k.Sender.IsOnWhatsApp() && s.cfg.Cluster.Stops.Journal().IsTakenBack(k) {
+		return nil
+	}
+
 	open := openStop(k)
 	if s.stopKnownSenders(ctx, &open) {
 		return nil
@@ -64,7 +70,7 @@ func (s *Service) stopKnownSenders(ctx context.Context, open *stop.Stop) bool {
 	findCtx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	if open.Account != "" {
-		entries := stopEntries(open, []string{open.Account})
+		entries := s.stopEntries(open, []string{open.Account})
 		if err := s.ownStops.Do(findCtx, open.Account, entries...); err == nil {
 			s.RecordAdditions(ctx, entries)
 			return true
@@ -75,7 +81,7 @@ func (s *Service) stopKnownSenders(ctx context.Context, open *stop.Stop) bool {
 
 	// An owner can invent replies, so beyond its plan's limit it must have written to the person.
 	accounts, err := s.findSendersInTurn(findCtx, open)
-	return err == nil && s.updateLists(ctx, open.Account, stopEntries(open, accounts)) == nil
+	return err == nil && s.updateLists(ctx, open.Account, s.stopEntries(open, accounts)) == nil
 }
 
 // storeOwnStops adds STOPs at an account's own number to its list in one transaction, so that those
@@ -133,10 +139,10 @@ func (s *Service) resolve(ctx context.Context, open *stop.Stop, growth int) ([]m
 			return nil, fmt.Errorf("count suppressions: %w", err)
 		}
 		if limit := plan.MaxSuppressions(); limit == 0 || size+growth < limit {
-			return stopEntries(open, []string{open.Account}), nil
+			return s.stopEntries(open, []string{open.Account}), nil
 		}
 	}
 
 	accounts, err := s.findSenders(ctx, open)
-	return stopEntries(open, accounts), err
+	return s.stopEntries(open, accounts), err
 }

@@ -8,6 +8,7 @@ import (
 
 	"forebay/raftstate/stop"
 	"forebay/sink"
+	"forebay/wal/compat"
 	"forebay/wal/message"
 )
 
@@ -24,11 +25,15 @@ func listStop(account string, entries []message.Suppression) stop.Stop {
 }
 
 // stopEntries returns the entries that an open STOP adds to the accounts' lists.
-func stopEntries(open *stop.Stop, accounts []string) (entries []message.Suppression) {
-	for _, account := range accounts {
-		entries = append(entries, message.Suppression{Account: account, Address: open.Open.PhoneNumber,
-			Scope: message.ScopeSMS, Provider: open.Open.Provider, Reason: message.ReasonUnsubscribe,
-			CreatedAt: open.At})
+func (s *Service) stopEntries(open *stop.Stop, accounts []string) (entries []message.Suppression) {
+	entry := message.Suppression{Address: open.Open.PhoneNumber, Scope: open.Open.Scope(),
+		Provider: open.Open.Provider, Reason: message.ReasonUnsubscribe, CreatedAt: open.At}
+	if open.Open.IsOnWhatsApp() && s.cfg.Format.Current() < compat.V5 {
+		entry.Provider = "" // the entry blocks the same messages, but START does not lift it
+	}
+
+	for _, entry.Account = range accounts {
+		entries = append(entries, entry)
 	}
 	return entries
 }
@@ -86,7 +91,7 @@ func (s *Service) changeLists(ctx context.Context, entry stop.Stop) error {
 // recorded: an open STOP of the person would add its entry again.
 func (s *Service) mayBeUndone(entry *stop.Stop) bool {
 	hasOpenStop := func(address string) bool {
-		sms := message.Message{Account: entry.Account, To: address, Channel: message.ChannelHTTP}
+		sms := message.Message{Account: entry.Account, To: address, Channel: message.ChannelHTTP} // in every scope
 		return len(s.match(&message.Record{Message: sms}).Open) > 0
 	}
 	if entry.Start != nil {

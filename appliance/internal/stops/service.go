@@ -6,11 +6,16 @@
 //	check.go     the checks before an insert and before an attempt (rules 2 and 5)
 //	isolation.go holding attempts until a node that was isolated has caught up
 //	lists.go     changing suppression lists
-//	keywords.go  the SMS replies STOP and START
+//	keywords.go  the replies STOP and START
 //	senders.go   finding the accounts that a STOP concerns
 //	follow.go    making the store's lists follow the journal (rule 3)
 //	sweep.go     finishing stops in the store (rule 4)
 //	backlog.go   the stops that wait for a quorum or for the store (rule 6)
+//
+// Two more things can forbid an attempt, and need no journal:
+//
+//	report_gate.go       reports that have waited for the store
+//	provider_opt_outs.go an opt-out at a provider, which bars its fallbacks
 package stops
 
 import (
@@ -62,11 +67,15 @@ type Config struct {
 type WAL interface {
 	// LastAcceptedID returns zero if the node has never accepted a message.
 	LastAcceptedID() message.ID
+	CountReports() int
 }
 
 // Channels is implemented by delivery.Router.
 type Channels interface {
 	CanSendThrough(account, provider string) bool
+	CanSendFromNumber(account, numberID string) bool
+	ProviderOptOut(r *message.Record) message.Suppression
+	ProvidersBefore(r *message.Record) []string
 }
 
 // Dispatcher is implemented by dispatch.Dispatcher.
@@ -87,6 +96,12 @@ type Service struct {
 	unrecorded backlog // stops that are in the store, and wait for a quorum or for room
 	unstored   backlog // open STOPs that are in neither the journal nor the store
 
+	reports      reportGate
+	reportChecks *coalesce.Batcher[struct{}]
+
+	optOutLookups *coalesce.Batcher[*optOutLookup]
+	acceptances   chan sink.OptIn // see OnDeliveryOutcomes
+
 	isolation isolation
 	server    serverWatch
 	followed  atomic.Pointer[sink.StopPositions] // as this node has last seen them
@@ -100,6 +115,9 @@ func New(cfg Config) *Service {
 	s.followers = coalesce.New(s.followBatch, coalesce.Options{PerTenant: true})
 	s.suppressed = coalesce.New(s.suppressBatch, coalesce.Options{PerTenant: true})
 	s.ownStops = coalesce.New(s.storeOwnStops, coalesce.Options{PerTenant: true})
+	s.reportChecks = coalesce.New(s.checkReports, coalesce.Options{PerTenant: true})
+	s.optOutLookups = coalesce.New(s.findProviderOptOuts, coalesce.Options{})
+	s.acceptances = make(chan sink.OptIn, maxWaitingAcceptances)
 	s.writeSlots.SetSize(maxConcurrentWrites)
 	s.followed.Store(&sink.StopPositions{})
 	return s
@@ -116,6 +134,7 @@ func (s *Service) Run(ctx context.Context) error {
 	loops.Go(func() error {
 		return retry.RunPeriodically(ctx, 0, isolationCheckInterval, func() { s.watchIsolation(ctx) })
 	})
+	loops.Go(func() error { return s.liftProviderOptOuts(ctx) })
 	return loops.Wait()
 }
 

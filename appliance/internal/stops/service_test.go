@@ -114,6 +114,14 @@ func (*fixture) Call(context.Context, uint16, []byte) ([]byte, error) {
 
 func (f *fixture) LastAcceptedID() message.ID { return f.lastID }
 
+func (f *fixture) CountReports() int { return 0 }
+
+func (f *fixture) CanSendFromNumber(string, string) bool { return false }
+
+func (f *fixture) ProviderOptOut(*message.Record) message.Suppression { return message.Suppression{} }
+
+func (f *fixture) ProvidersBefore(*message.Record) []string { return nil }
+
 func (f *fixture) FinishErasure(ctx context.Context, s *stop.Stop) error {
 	return f.FinishCancellation(ctx, s)
 }

@@ -99,7 +99,7 @@ func (t *Tracker) findSuppressions(
 	if err := t.cfg.Stops.AwaitLists(ctx); err != nil {
 		return nil, err
 	}
-	return sink.FindSuppressions(ctx, t.cfg.Store, account, address)
+	return t.cfg.Store.FindSuppressions(ctx, []string{account}, []string{address})
 }
 
 func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {

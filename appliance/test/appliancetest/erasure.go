@@ -19,6 +19,12 @@ func (c Admin) Erase(
 	return adminPost[erasure.Response](ctx, c, "/erasures", subject)
 }
 
+// EraseWithOptOuts erases a recipient's messages, and their entries in all suppression lists.
+func (c Admin) EraseWithOptOuts(ctx context.Context, to string) (erasure.Response, error) {
+	body := erasure.Request{DataSubject: erasure.DataSubject{To: to}, RemoveOptOuts: true}
+	return adminPost[erasure.Response](ctx, c, "/erasures", body)
+}
+
 // MessageIDs returns the IDs of all messages that match q, including callbacks.
 func (c Admin) MessageIDs(ctx context.Context, q MessageQuery) (ids []string, _ error) {
 	for q.Limit = 100; ; {

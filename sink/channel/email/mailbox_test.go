@@ -117,6 +117,25 @@ func TestReadMailboxContinuesAfterErrorOrPanic(t *testing.T) {
 	})
 }
 
+func TestReportThatWasNotAppliedIsNotDeleted(t *testing.T) {
+	for result, want := range map[error][2]int{
+		nil: {0, 0}, message.ErrNotFound: {1, 0}, ErrOtherRecipient: {1, 0}, ErrUntrustedMailbox: {1, 1},
+	} {
+		sim.Run(t, func(t *testing.T) {
+			mailbox := fakes.NewIMAPServer(t)
+			c := newTestChannel(t, Config{TLSConfig: mailbox.ClientTLSConfig(), Settings: Settings{
+				From: fromAddress, IMAPAddress: mailbox.Address, Username: fakes.SMTPUser, Password: fakes.SMTPPassword,
+			}})
+			mailbox.Deliver(t, abuseReport)
+
+			err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error { return result })
+			if emails, unread := mailbox.MessageCounts(t); err != nil || int(emails) != want[0] || int(unread) != want[1] {
+				t.Errorf("after %v: got %d emails, %d unread and %v; want %v", result, emails, unread, err, want)
+			}
+		})
+	}
+}
+
 // ReadMailbox passes a bounce in an unknown format to its callback only once, and leaves the bounce
 // in the mailbox for an operator.
 func TestReadMailboxPassesUnreadableBounceToCallbackOnce(t *testing.T) {

@@ -21,26 +21,29 @@ import (
 )
 
 // Report is a bounce, complaint or delivery confirmation for an email that a relay had accepted.
+// The WAL stores its JSON encoding.
 type Report struct {
-	ID message.ID // zero if the report quotes no ID that Forebay generated
+	ID message.ID `json:"id,omitzero"` // zero if the report quotes no ID that Forebay generated
 	// ProviderIDs lists the IDs that the provider may have assigned to the email (see
 	// providerIDCandidates). It is set only if Report.ID, the Forebay message ID, is zero.
-	ProviderIDs []string
+	ProviderIDs []string `json:"provider_ids,omitzero"`
 	// Address is the recipient, normalized as in suppression lists. It is empty if the report names
 	// no recipient.
-	Address string
+	Address string `json:"address,omitzero"`
 	// Failure has the code message.ReasonBounce or message.ReasonComplaint. It is nil if the email
 	// was delivered.
-	Failure *message.Failure
+	Failure *message.Failure `json:"failure,omitzero"`
 	// Explanation is what the provider or the mail server says about a bounce. It is unsanitized,
 	// and may quote the email.
-	Explanation string
+	Explanation string `json:"explanation,omitzero"`
 	// IsFirsthand means that the provider saw the failure in its own SMTP session. Any other
 	// failure may have been reported by an email, whose author is unknown. Only Mailgun says which
 	// of its bounces are firsthand.
-	IsFirsthand bool
+	IsFirsthand bool `json:"firsthand,omitzero"`
 	// HasRandomProviderID means that the provider's IDs cannot be guessed, although they are short.
-	HasRandomProviderID bool
+	HasRandomProviderID bool `json:"random_provider_id,omitzero"`
+	// ReceivedAt is zero unless the report has waited for the store.
+	ReceivedAt time.Time `json:"-"`
 }
 
 // minUnguessableIDLength separates IDs such as those of Amazon SES, which contain a UUID, from the

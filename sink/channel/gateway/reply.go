@@ -3,9 +3,7 @@ package gateway
 import (
 	"cmp"
 	"errors"
-	"slices"
 	"strings"
-	"unicode"
 
 	"github.com/go-json-experiment/json/jsontext"
 
@@ -18,7 +16,7 @@ type ReplySettings struct {
 	IDPointer   string `yaml:"id_pointer" change:"live"`
 	FromPointer string `yaml:"from_pointer" change:"live"`
 	TextPointer string `yaml:"text_pointer" change:"live"`
-	// Stop and Start list the texts with which a person opts out of SMS, and back in.
+	// Stop and Start are the operator's keywords; see sink.Keywords.AddTo.
 	Stop  []string `yaml:"stop" change:"live"`
 	Start []string `yaml:"start" change:"live"`
 }
@@ -38,10 +36,6 @@ func (s *Settings) validateReplies() (errs []ConfigError) {
 			errs = append(errs, ConfigError{Key: "replies." + p[0], Text: "must be a JSON pointer to a " +
 				"field of the provider's request, such as /From; replies cannot be read without it"})
 		}
-	}
-	if len(r.Stop) > 0 && len(r.Start) == 0 {
-		errs = append(errs, ConfigError{Key: "replies.start",
-			Text: "is empty, so nobody could take back an opt-out; for example, write [START]"})
 	}
 	return errs
 }
@@ -89,30 +83,33 @@ func (s *Settings) parseReply(fields []byte) (sink.Reply, error) {
 // that its customer has added (https://support.twilio.com/hc/en-us/articles/31560110671259).
 const optOutTypePointer = "/OptOutType"
 
-// MatchKeyword reports whether a reply opts its sender out of SMS, or back in. If the provider has
-// classified the reply, that decides. Otherwise the keyword must be the whole text, apart from
-// white space and case. Only a stop word may have punctuation and symbols around it: "Yes?" is no
-// consent.
-func (s *Settings) MatchKeyword(r *sink.Reply) (isStop, isStart bool) {
-	if checkPhoneNumber(r.From) != "" {
-		return false, false
-	}
-	switch optOutType := jsonValueAt(r.Original, optOutTypePointer); optOutType {
-	case "STOP", "START", "HELP":
-		return optOutType == "STOP", optOutType == "START"
-	}
-	isDecoration := func(c rune) bool {
-		return unicode.Is(unicode.Variation_Selector, c) || // a mark, but part of an emoji
-			!unicode.In(c, unicode.Letter, unicode.Mark, unicode.Number)
-	}
-	isStop = hasKeyword(s.Replies.Stop, r.Text) ||
-		hasKeyword(s.Replies.Stop, strings.TrimFunc(r.Text, isDecoration))
-	return isStop, !isStop && hasKeyword(s.Replies.Start, r.Text)
+// builtInKeywords starts with the seven stop words of the FCC, 47 CFR 64.1200(a)(10).
+var builtInKeywords = sink.Keywords{
+	Stop: []string{
+		"STOP", "QUIT", "END", "REVOKE", "OPT OUT", "CANCEL", "UNSUBSCRIBE", "STOPALL", "OPTOUT", "OPT-OUT",
+	},
+	Start: []string{"START", "UNSTOP"},
 }
 
-func hasKeyword(keywords []string, text string) bool {
-	words := strings.Fields(text)
-	return len(words) > 0 && slices.ContainsFunc(keywords, func(keyword string) bool {
-		return slices.EqualFunc(strings.Fields(keyword), words, strings.EqualFold)
-	})
+// MatchKeyword returns the keyword of a reply from a phone number. If the provider has classified
+// the reply, that decides.
+func (s *Settings) MatchKeyword(r *sink.Reply) sink.Keyword {
+	if checkPhoneNumber(r.From) != "" || isPartOfLongReply(r) {
+		return sink.NoKeyword
+	}
+	switch jsonValueAt(r.Original, optOutTypePointer) {
+	case "STOP":
+		return sink.KeywordStop
+	case "START":
+		return sink.KeywordStart
+	case "HELP":
+		return sink.NoKeyword
+	}
+	return sink.Keywords{Stop: s.Replies.Stop, Start: s.Replies.Start}.AddTo(builtInKeywords).Match(r.Text)
+}
+
+// isPartOfLongReply recognizes what Vonage passes on in parts, of which the last can be any word
+// (https://developer.vonage.com/en/messaging/sms/guides/inbound-sms).
+func isPartOfLongReply(r *sink.Reply) bool {
+	return jsonValueAt(r.Original, "/concat") == "true" && jsonValueAt(r.Original, "/concat-total") != "1"
 }

@@ -1,7 +1,6 @@
 package gateway_test
 
 import (
-	"slices"
 	"testing"
 
 	"forebay/sink"
@@ -13,24 +12,16 @@ func checkKeyword(t *testing.T, s gateway.Settings, fields, want string, texts .
 	t.Helper()
 	for _, text := range texts {
 		reply := sink.Reply{From: "+14155552000", Text: text, Original: []byte(fields)}
-		isStop, isStart := s.MatchKeyword(&reply)
-		if isStop != (want == "stop") || isStart != (want == "start") {
-			t.Errorf("%s: %q with %s: isStop = %v, isStart = %v; want %q",
-				s.Preset, text, fields, isStop, isStart, want)
+		names := map[sink.Keyword]string{sink.KeywordStop: "stop", sink.KeywordStart: "start"}
+		if got := names[s.MatchKeyword(&reply)]; got != want {
+			t.Errorf("%s: %q with %s is %q, want %q", s.Preset, text, fields, got, want)
 		}
 	}
 }
 
-func TestPresetsShareTheirStopWordsAndIgnorePunctuationAroundThem(t *testing.T) {
-	shared := loadPreset(t, "twilio").Replies.Stop
-	for _, preset := range gateway.PresetNames() {
-		s := loadPreset(t, preset)
-		if !s.HasReplies() {
-			continue
-		}
-		if !slices.Equal(s.Replies.Stop, shared) {
-			t.Errorf("%s has the stop words %q, want %q", preset, s.Replies.Stop, shared)
-		}
+func TestEveryProviderHasTheStopWordsAndIgnoresPunctuationAroundThem(t *testing.T) {
+	added := gateway.Settings{Replies: gateway.ReplySettings{Stop: []string{"ARRÊT"}, Start: []string{"OUI"}}}
+	for _, s := range []gateway.Settings{loadPreset(t, "twilio"), loadPreset(t, "vonage"), {}, added} {
 		checkKeyword(t, s, "{}", "stop", "stop", "quit", "end", "revoke", "opt out", "cancel",
 			"unsubscribe", "Stop.", " “STOP” !!\n", "Opt\u00a0 out", "stop 🛑", "Stop‼\ufe0f")
 		checkKeyword(t, s, "{}", "start", " Start\n")
@@ -42,6 +33,28 @@ func TestOperatorsStopWordsMayHaveSymbolsAndMarks(t *testing.T) {
 	s := gateway.Settings{Replies: gateway.ReplySettings{Stop: []string{"#off", "रोको"}}}
 	checkKeyword(t, s, "{}", "stop", "#OFF", "रोको।")
 	checkKeyword(t, s, "{}", "", "off")
+}
+
+func TestListWithStopItselfReplacesTheBuiltInWords(t *testing.T) {
+	s := gateway.Settings{Replies: gateway.ReplySettings{Stop: []string{"stop", "BAJA"}, Start: []string{"Start"}}}
+	checkKeyword(t, s, "{}", "stop", "STOP", "Baja")
+	checkKeyword(t, s, "{}", "start", "START")
+	checkKeyword(t, s, "{}", "", "Cancel", "UNSTOP")
+}
+
+func TestKeywordsIgnoreCaseAndAccents(t *testing.T) {
+	s := gateway.Settings{Replies: gateway.ReplySettings{
+		Stop: []string{"İPTAL", "ÇIKIŞ", "ARRET", "SCHLUSS", "ΤΈΛΟΣ", "बंद"}, Start: []string{"SÍ"}}}
+	checkKeyword(t, s, "{}", "stop", "iptal", "IPTAL", "çıkış", "cikis", "Arrêt", "Arre\u0302t", "Schluß", "τελος", "Stóp")
+	checkKeyword(t, s, "{}", "start", "si")
+	checkKeyword(t, s, "{}", "", "बद")
+}
+
+func TestPartOfALongReplyIsNoKeyword(t *testing.T) {
+	s := loadPreset(t, "vonage")
+	checkKeyword(t, s, `{"concat":"true","concat-total":"2","concat-part":"2"}`, "", "end.", "start")
+	checkKeyword(t, s, `{"concat":true,"concat-total":2,"concat-part":2}`, "", "end.")
+	checkKeyword(t, s, `{"concat":"true","concat-total":"1","concat-part":"1"}`, "stop", "STOP")
 }
 
 func TestTwiliosClassificationWins(t *testing.T) {
@@ -67,7 +80,7 @@ func TestStopOverRCSCountsForThePhoneNumber(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if isStop, _ := s.MatchKeyword(&replies[0]); !isStop || replies[0].From != "+12025550123" {
+	if isStop := s.MatchKeyword(&replies[0]) == sink.KeywordStop; !isStop || replies[0].From != "+12025550123" {
 		t.Errorf("got a reply from %s, with isStop = %v", replies[0].From, isStop)
 	}
 }

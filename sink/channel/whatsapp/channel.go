@@ -41,7 +41,8 @@ type Settings struct {
 	// handshake.
 	VerifyTokenFile string `yaml:"verify_token_file" change:"live"`
 	// ReplyAccount names the account that gets the replies that quote no known message.
-	ReplyAccount string `yaml:"reply_account" change:"live"`
+	ReplyAccount string        `yaml:"reply_account" change:"live"`
+	Replies      sink.Keywords `yaml:"replies"` // the operator's words
 
 	AllowedCountries sink.AllowedCountries `yaml:"allowed_countries" change:"live"`
 

@@ -54,6 +54,7 @@ type database struct {
 	committedBytes atomic.Int64
 
 	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
+	upSince   atomic.Pointer[time.Time] // nil until the first outage has ended
 }
 
 // checkFilesAndOpen checks Badger's files for corruption and then opens Badger.
@@ -211,8 +212,15 @@ func (d *database) unavailableError() error {
 func (d *database) Health() sink.Health {
 	detail := d.unhealthyReason(d.db.Load() != nil)
 	if detail == "" {
-		d.downSince.Store(nil)
-		return sink.Health{Up: true, Kind: "embedded"}
+		health := sink.Health{Up: true, Kind: "embedded"}
+		if d.downSince.Load() != nil {
+			d.upSince.Store(new(time.Now()))
+			d.downSince.Store(nil)
+		}
+		if upSince := d.upSince.Load(); upSince != nil {
+			health.UpSince = *upSince
+		}
+		return health
 	}
 	downSince := d.downSince.Load()
 	if downSince == nil {

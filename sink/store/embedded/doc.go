@@ -52,11 +52,12 @@
 //	u account day channel status    → the number of messages with that status; see usageKey
 //	s account address               → when and why the address was added to the suppression list;
 //	                                  without an address, the number of entries on the list
-//	s account address 0             → the address's entries that have a scope; see scopedEntry
+//	s account address 0             → the address's entries that are not plain; see scopedEntry
 //	k provider 0 address 0 account  → empty; only for entries that a STOP has added
 //	K key                           → for a recent START (sink.OptIn); from format version 5 on,
 //	                                  when it arrived (Unix µs, varint)
-//	h hash(provider, to) account id → empty; only for http messages with a CurrentProvider
+//	h hash(via, to) account id      → empty; only for messages with a SentThrough. A WhatsApp
+//	                                  message that was sent before release 0.10.0 has none
 //	b hash(account, to) id          → empty; for each recipient of a suppressible delivery
 //	x "head"                        → the Checkpoint
 //	x "paused"                      → when delivery was paused (Unix ns); absent unless paused

@@ -38,8 +38,8 @@ func indexEntries(r *record) (entries []indexEntry) {
 		prefix := keyPrefixWithNameHash(keyPrefixProviderID, r.Channel, r.ProviderID)
 		add(append(prefix, r.ID[:]...), nil)
 	}
-	if r.CurrentProvider != "" && r.Channel.Transport() == message.ChannelHTTP {
-		add(append(senderKeyPrefix(r.CurrentProvider, r.To, r.Account), r.ID[:]...), nil)
+	if via := r.SentThrough(); via != "" {
+		add(append(senderKeyPrefix(via, indexedRecipient(&r.Record), r.Account), r.ID[:]...), nil)
 	}
 	if !r.ResendOf.IsZero() {
 		add(append(resendGroupKeyPrefix(r.ResendGroup()), r.ID[:]...), nil)

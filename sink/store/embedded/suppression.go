@@ -24,7 +24,7 @@ func recipientPrefix(account, address string) []byte {
 	return keyPrefixWithNameHash(keyPrefixRecipientIndex, 0, account+" "+strings.ToLower(address))
 }
 
-// suppressionKey returns the key of the address's entry with message.ScopeAll. Without an address,
+// suppressionKey returns the key of the address's plain entry. Without an address,
 // it returns the prefix of all keys of the list, under which the number of entries is stored.
 func suppressionKey(account, address string) []byte {
 	return append(accountIndexKeyPrefix(keyPrefixSuppression, account), address...)
@@ -96,7 +96,7 @@ func (d *database) readSuppressions(txn *badger.Txn, key []byte) ([]message.Supp
 func (w *writer) markIfSuppressed(r *message.Record) error {
 	for _, address := range r.NormalizedRecipients() {
 		entries, err := w.store.readSuppressions(w.txn, suppressionKey(r.Account, address))
-		if err == nil && r.SuppressionScope() != message.ScopeAll {
+		if err == nil && !r.IsBlockedOnlyByPlainEntries() {
 			var scoped []message.Suppression
 			scoped, err = w.store.readSuppressions(w.txn, scopedSuppressionsKey(r.Account, address))
 			entries = append(entries, scoped...)
@@ -116,7 +116,7 @@ func (w *writer) markIfSuppressed(r *message.Record) error {
 // addSuppression adds an entry to an account's suppression list, or replaces an entry.
 func (w *writer) addSuppression(entry message.Suppression, maxEntries int) error {
 	key := suppressionKey(entry.Account, entry.Address)
-	if entry.Scope != message.ScopeAll {
+	if !entry.IsPlain() {
 		key = scopedSuppressionsKey(entry.Account, entry.Address)
 	}
 
@@ -169,7 +169,7 @@ func (w *writer) writeSuppressions(key []byte, entries []message.Suppression) er
 	case len(entries) == 0:
 		w.delete(key)
 		return nil
-	case entries[0].Scope == message.ScopeAll:
+	case entries[0].IsPlain():
 		data := binary.BigEndian.AppendUint64(nil, uint64(entries[0].CreatedAt.Unix()))
 		w.setKey(key, append(data, entries[0].Reason...))
 		return nil
@@ -307,6 +307,26 @@ func (s *Store) ListSuppressions(
 	return suppressions, err
 }
 
+// FindSuppressions implements sink.Store.
+func (s *Store) FindSuppressions(
+	ctx context.Context, accounts, addresses []string,
+) (found []message.Suppression, err error) {
+	err = s.withSnapshot(ctx, "find_suppressions", func(snap *snapshot) error {
+		for _, account := range accounts {
+			for _, address := range addresses {
+				plain, err := s.readSuppressions(snap.txn, suppressionKey(account, address))
+				others, otherErr := s.readSuppressions(snap.txn, scopedSuppressionsKey(account, address))
+				if err := cmp.Or(err, otherErr); err != nil {
+					return err
+				}
+				found = append(append(found, plain...), others...)
+			}
+		}
+		return nil
+	})
+	return found, err
+}
+
 // ListSuppressionAccounts implements sink.Store.
 func (s *Store) ListSuppressionAccounts(ctx context.Context) (accounts []string, err error) {
 	err = s.withSnapshot(ctx, "suppression_accounts", func(snap *snapshot) error {
@@ -394,24 +414,32 @@ func rebuildStopIndex(ctx context.Context, w *writer) error {
 	return nil
 }
 
-// sendersKeyPrefix returns the key prefix that indexes the messages that a provider has sent to a
-// recipient.
-func sendersKeyPrefix(provider, to string) []byte {
-	return appendNameHash([]byte{keyPrefixSenderIndex}, provider+" "+to)
+// sendersKeyPrefix returns the key prefix that indexes the messages to a recipient by their
+// message.Record.SentThrough.
+func sendersKeyPrefix(via, to string) []byte {
+	return appendNameHash([]byte{keyPrefixSenderIndex}, via+" "+to)
 }
 
 // senderKeyPrefix is like sendersKeyPrefix, for the messages of one account.
-func senderKeyPrefix(provider, to, account string) []byte {
-	key := binary.AppendUvarint(sendersKeyPrefix(provider, to), uint64(len(account)))
+func senderKeyPrefix(via, to, account string) []byte {
+	key := binary.AppendUvarint(sendersKeyPrefix(via, to), uint64(len(account)))
 	return append(key, account...)
+}
+
+// indexedRecipient returns the recipient under which the index of senders has a message.
+func indexedRecipient(r *message.Record) string {
+	if r.Channel == message.ChannelWhatsApp {
+		return strings.ToLower(r.To) // a user ID, as the lists have it
+	}
+	return r.To
 }
 
 // ListSenders implements sink.Store. It reads one message of each account, because the index has
 // only a hash of the recipient, and then jumps to the next account.
 func (d *database) ListSenders(
-	ctx context.Context, provider, phoneNumber string,
+	ctx context.Context, via, address string,
 ) (senders sink.Senders, err error) {
-	prefix := sendersKeyPrefix(provider, phoneNumber)
+	prefix := sendersKeyPrefix(via, address)
 	err = d.withSnapshot(ctx, "list_senders", func(snap *snapshot) error {
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
 		defer it.Close()
@@ -419,7 +447,7 @@ func (d *database) ListSenders(
 			key := it.Item().KeyCopy(nil)
 			next, ids := append(key, 0), []message.ID{idFromKey(key)}
 			err := d.forEachIndexedMessage(ctx, ids, snap.readEnvelope, func(r *record) error {
-				if r.CurrentProvider == provider && r.To == phoneNumber {
+				if r.SentThrough() == via && indexedRecipient(&r.Record) == address {
 					senders.Accounts = append(senders.Accounts, r.Account)
 					next = append(key[:len(key)-idLen], bytes.Repeat([]byte{0xff}, idLen+1)...)
 				}

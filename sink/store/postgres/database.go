@@ -83,9 +83,9 @@ func (db *database) unavailableError() error {
 func (db *database) setHealth(up bool, detail string) {
 	h := db.Health()
 	h.WaitingForCluster = detail == errWaitingForCluster.Error()
-	if up {
-		h.DownSince = time.Time{}
-	} else if h.Up {
+	if up && !h.Up {
+		h.DownSince, h.UpSince = time.Time{}, time.Now()
+	} else if !up && h.Up {
 		h.DownSince = time.Now()
 	}
 	h.FirstConnectPending, h.Up, h.Detail = false, up, detail

@@ -224,7 +224,8 @@ func (tx *transaction) readBack(ctx context.Context, table string, written int, 
 // replace.
 const verifySuppressionsSQL = `/* verify_import */ SELECT count(*) FROM ` + suppressionArraysSQL + `
 	CROSS JOIN LATERAL ((SELECT reason, created_at FROM suppressions
-			WHERE entry.scope = '' AND account = entry.account AND address = entry.address LIMIT 1)
+			WHERE entry.scope = '' AND entry.provider = ''
+				AND account = entry.account AND address = entry.address LIMIT 1)
 		UNION ALL (SELECT reason, created_at FROM scoped_suppressions WHERE account = entry.account
 			AND address = entry.address AND scope = entry.scope AND provider = entry.provider LIMIT 1)) s
 	WHERE entry.reason = 'unsubscribe' OR s.reason = entry.reason AND s.created_at = entry.created_at
@@ -244,7 +245,7 @@ func (tx *transaction) importSuppressions(ctx context.Context, entries []message
 	entriesByTable := map[string][]message.Suppression{}
 	for _, e := range entries {
 		table := "scoped_suppressions"
-		if e.Scope == message.ScopeAll {
+		if e.IsPlain() {
 			table = "suppressions"
 		}
 		entriesByTable[table] = append(entriesByTable[table], e)

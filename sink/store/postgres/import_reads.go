@@ -102,17 +102,17 @@ func (s *Store) List(ctx context.Context, q message.Query) (message.Page, error)
 }
 
 // ListSenders implements sink.Store.
-func (s *Store) ListSenders(ctx context.Context, provider, phoneNumber string) (sink.Senders, error) {
+func (s *Store) ListSenders(ctx context.Context, via, address string) (sink.Senders, error) {
 	inSource := sink.Senders{IsComplete: true}
 	err := s.importOnDemand(ctx, func() (_ []message.ID, err error) {
-		inSource, err = s.cfg.Import.ListSenders(ctx, provider, phoneNumber)
+		inSource, err = s.cfg.Import.ListSenders(ctx, via, address)
 		return nil, err
 	})
 	if err != nil {
 		return sink.Senders{}, err
 	}
 
-	stored, err := s.listSenders(ctx, provider, phoneNumber)
+	stored, err := s.listSenders(ctx, via, address)
 	accounts := slices.Concat(stored.Accounts, inSource.Accounts)
 	slices.Sort(accounts)
 	return sink.Senders{Accounts: slices.Compact(accounts), IsComplete: stored.IsComplete && inSource.IsComplete}, err

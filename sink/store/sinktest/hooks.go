@@ -24,6 +24,9 @@ func (Router) IsAccountDeleted(account string) bool {
 	return strings.HasPrefix(account, deletedAccountPrefix)
 }
 
+// ProviderOptOut implements sink.Router. No provider has a fallback.
+func (Router) ProviderOptOut(*message.Record) message.Suppression { return message.Suppression{} }
+
 // IsProviderDown implements sink.Router.
 func (rt Router) IsProviderDown(r *message.Record) bool {
 	return rt.IsDownFor != nil && rt.IsDownFor(r)

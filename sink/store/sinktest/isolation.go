@@ -402,6 +402,9 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			return advanceLists(ctx, s, entryStep(newStop(tenantAccount, "+4930123456", "sms")),
 				startStep("sms", "+4930123456", ""), changeStep(tenantAccount, sharedRecipient, ""))
 		}},
+		{"FindSuppressions", "the neighbors' recipient", func(ctx context.Context) error {
+			return errorOf(s.FindSuppressions(ctx, []string{tenantAccount}, []string{sharedRecipient}))
+		}},
 		{"CountSuppressions", "", func(ctx context.Context) error {
 			return errorOf(s.CountSuppressions(ctx, tenantAccount))
 		}},

@@ -316,6 +316,9 @@ func (w *memoryWorkload) operations(whileQueued []StoreOperation) (operations []
 		"ListSuppressions": func(ctx context.Context, r *message.Record) error {
 			return keep(s.ListSuppressions(ctx, r.Account, "", 1000))
 		},
+		"FindSuppressions": func(ctx context.Context, r *message.Record) error {
+			return keep(s.FindSuppressions(ctx, []string{r.Account}, []string{r.To}))
+		},
 		"ListSuppressionAccounts": func(ctx context.Context, _ *message.Record) error {
 			return keep(s.ListSuppressionAccounts(ctx))
 		},

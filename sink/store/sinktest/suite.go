@@ -122,6 +122,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"unstorable step is skipped", s.testUnstorableStepIsSkipped},
 			{"suppress pending by the resulting list", s.testSuppressPendingUsesResultingList},
 			{"list senders", s.testListSenders},
+			{"STOP on WhatsApp", s.testStopOnWhatsApp},
 			{"usage", s.testUsage},
 			{"lifecycle model", s.testLifecycleModel},
 			{"count", s.testCountInRange},

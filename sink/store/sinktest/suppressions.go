@@ -570,3 +570,55 @@ func (s *storeSuite) testListSenders(t *testing.T) {
 	}
 	check("a", busy)
 }
+
+// testStopOnWhatsApp checks that an entry with a provider but no scope is independent of the address's plain
+// entry, and that the senders are found by their WhatsApp number.
+func (s *storeSuite) testStopOnWhatsApp(t *testing.T) {
+	const phone, userID = "+4915100000003", "DE.1349120865530274191"
+	ctx, n, account := t.Context(), s.newNode(), s.newAccount()
+	send := func(to string, priority message.Priority) message.Record {
+		r := n.acceptMessage(message.Message{Account: account, To: to, Channel: message.ChannelWhatsApp,
+			Priority: priority, Body: "hello"})
+		r.Destination = "whatsapp"
+		s.insert(t, r)
+		stored, err := s.store.GetEnvelope(ctx, account, r.ID)
+		checkEqual(t, "error of reading a message", err, nil)
+		r.State = stored.State
+		return r
+	}
+	checkEntries := func(want ...string) {
+		t.Helper()
+		found, err := s.store.FindSuppressions(ctx, []string{account, s.newAccount()}, []string{phone, phone + "1"})
+		checkEqual(t, "error of finding the entries", err, nil)
+		var cursors []string
+		for _, entry := range found {
+			cursors = append(cursors, entry.Cursor())
+			page, _ := s.store.ListSuppressions(ctx, account, entry.Cursor(), 1)
+			checkEqual(t, "page at "+entry.Cursor(), page, []message.Suppression{entry})
+		}
+		checkEqual(t, "entries", cursors, want)
+	}
+
+	for _, to := range []string{phone, userID} {
+		r := send(to, message.Normal)
+		r.State = sentState("7 wamid." + r.ID.String())
+		s.updateStates(t, r)
+		for numberID, want := range map[string][]string{"7": {account}, "77": nil} {
+			senders, _ := s.store.ListSenders(ctx, numberID, message.NormalizeRecipient(to))
+			checkEqual(t, "senders from "+numberID+" to "+to, senders.Accounts, want)
+		}
+	}
+
+	stop := newStop(account, phone, "wa")
+	stop.Scope = message.ScopeAll
+	checkEqual(t, "error of STOP", s.store.UpdateSuppressions(ctx, []message.Suppression{stop}, 0), nil)
+	checkEqual(t, "an offer", send(phone, message.Low).Status, message.Suppressed)
+	checkEqual(t, "a login code", send(phone, message.Critical).Status, message.Queued)
+
+	plain := []message.Suppression{{Account: account, Address: phone, Reason: message.ReasonUnsubscribe,
+		CreatedAt: stop.CreatedAt}}
+	checkEqual(t, "error of adding a plain entry", s.store.UpdateSuppressions(ctx, plain, 0), nil)
+	checkEntries(phone, phone+",,wa")
+	checkEqual(t, "error of START", s.store.LiftStop(ctx, NewOptIn("wa", phone, "")), nil)
+	checkEntries(phone)
+}

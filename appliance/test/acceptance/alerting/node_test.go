@@ -109,9 +109,10 @@ type process struct {
 // noStops is an empty journal.
 type noStops struct{}
 
-func (noStops) LastStopOf(*message.Record) uint64    { return 0 }
-func (noStops) AwaitLifts(context.Context) error     { return nil }
-func (noStops) IsBeingCanceled(*message.Record) bool { return false }
+func (noStops) LastStopOf(*message.Record) uint64      { return 0 }
+func (noStops) AwaitLifts(context.Context) error       { return nil }
+func (noStops) AreReportsWaiting(context.Context) bool { return false }
+func (noStops) IsBeingCanceled(*message.Record) bool   { return false }
 func (noStops) BeforeAttempt(_ context.Context, r *message.Record) (message.State, error) {
 	return r.State, nil
 }

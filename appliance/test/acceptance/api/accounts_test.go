@@ -498,7 +498,7 @@ func checkErasureOfCcAndBcc(t *testing.T, n *appliancetest.Node) {
 		}
 	}
 	response, err := admin.Call[erasure.Response](t.Context(), n.Admin.Client, "POST /erasures",
-		erasure.DataSubject{To: "eve@example.org"})
+		erasure.Request{DataSubject: erasure.DataSubject{To: "eve@example.org"}, RemoveOptOuts: true})
 	if err != nil || response.Erased != len(idsToErase) {
 		t.Errorf("erase: %+v, %v, want %d messages", response, err, len(idsToErase))
 	}

@@ -50,24 +50,18 @@ func TestCampaignExamples(t *testing.T) {
 	}
 	must(t, "write the numbers", os.WriteFile(filepath.Join(dir, "numbers.txt"), []byte(numbers.String()), 0o600))
 
-	const stop = `for channel, sender in ("sms", "+4915112345678"), ("whatsapp", "+4915112345679"):
-    on_callback({"type": "reply.received", "data": {"channel": channel, "from": sender, "text": "Stop"}})
-print(*(entry["address"] + " " + entry["reason"] for entry in forebay.suppressions.list()))`
-	steps := []struct{ after, want string }{ // want is a regular expression
-		{"", `\[\]`}, {"", `sms queued \d+(\nsms sen\w+ \d+)*`}, {"", `\d+`},
-		{stop, `\+4915112345679 unsubscribe`},
-	}
+	steps := []string{`\[\]`, `sms queued \d+(\nsms sen\w+ \d+)*`, `\d+`} // regular expressions for the outputs
 	blocks := regexp.MustCompile("(?s)```python\n(.*?)```").FindAllStringSubmatch(string(page), -1)
 	if len(blocks) != len(steps) {
 		t.Fatalf("the page has %d examples, want %d", len(blocks), len(steps))
 	}
-	for i, step := range steps {
-		code := "from forebay import Forebay; forebay = Forebay()\n" + blocks[i][1] + step.after
+	for i, want := range steps {
+		code := "from forebay import Forebay; forebay = Forebay()\n" + blocks[i][1]
 		cmd := exec.CommandContext(t.Context(), "/usr/bin/python3", "-B", "-c", code)
 		cmd.Dir, cmd.Env = dir, []string{"PYTHONPATH=" + clientDir, "FOREBAY_URL=" + n.URL, "FOREBAY_KEY=" + n.APIKey}
 		out, err := cmd.CombinedOutput()
-		if err != nil || !regexp.MustCompile(`^`+step.want+`\n$`).Match(out) {
-			t.Fatalf("%s\ngot %s (%v), want %s", code, out, err, step.want)
+		if err != nil || !regexp.MustCompile(`^`+want+`\n$`).Match(out) {
+			t.Fatalf("%s\ngot %s (%v), want %s", code, out, err, want)
 		}
 		appliancetest.WaitUntilDrained(t, n.Admin)
 	}

@@ -42,6 +42,7 @@ type replyFixture struct {
 	graphAPI       *fakeGraphAPI
 	receiver       *appliancetest.WebhookReceiver
 	isTwilioDown   atomic.Bool
+	hasOptedOut    atomic.Bool            // Twilio rejects every SMS for that reason
 	isVendorSlow   atomic.Bool            // an SMS gets its response after three seconds
 	reportPath     atomic.Pointer[string] // of the latest SMS
 	providerConfig map[string]*config.Provider
@@ -52,6 +53,9 @@ func newReplyFixture(t *testing.T) *replyFixture {
 	sms := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/twilio" && f.isTwilioDown.Load() {
 			w.WriteHeader(http.StatusUnauthorized)
+		} else if r.URL.Path == "/twilio" && f.hasOptedOut.Load() {
+			http.Error(w, `{"code":21610}`, http.StatusBadRequest)
+			return
 		}
 		if u, err := url.Parse(r.FormValue("StatusCallback")); err == nil {
 			f.reportPath.Store(&u.Path)
@@ -65,7 +69,7 @@ func newReplyFixture(t *testing.T) *replyFixture {
 	must(t, "write a secret", os.WriteFile(secretFile, []byte(acceptance.ReplySecret), 0o600))
 	c, _, err := appliancetest.NewConfigFile(t, strings.NewReplacer("SECRET", secretFile, "SMS", sms.URL,
 		"META", sim.NewServer(t, f.graphAPI).URL).Replace(`providers:
-  wa: {channel: whatsapp, base_url: "META", phone_number_id: "7", access_token_file: "SECRET", app_secret_file: "SECRET", reply_account: acme}
+  wa: {channel: whatsapp, base_url: "META", phone_number_id: "7", access_token_file: "SECRET", app_secret_file: "SECRET", reply_account: acme, replies: {stop: [PARAR]}}
   twilio: {preset: twilio, per_second: 10000, url: "SMS/twilio", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, reply_account: acme, fallback: vonage}
   vonage: {channel: sms, preset: vonage, url: "SMS/vonage", allow_cidrs: [127.0.0.0/8], username: u, token_file: "SECRET", from: f, replies: {stop: [HALT]}}
 `)).Files().Load()
@@ -470,7 +474,7 @@ func TestAcknowledgedReplySurvivesItsNodeAndArrivesOnce(t *testing.T) {
 	})
 }
 
-func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
+func TestReplyURLIsOnlyForAdminsAndEndsWhenItIsRevoked(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		f := startReplyFixture(t)
@@ -504,6 +508,12 @@ func TestReplyURLIsOnlyForAdminsAndEndsWithTheProvidersToken(t *testing.T) {
 		must(t, "replace the token", os.WriteFile(f.providerConfig["twilio"].HTTP.TokenFile, []byte("new"), 0o600))
 		f.Node = f.Restart()
 		f.sendSMS(f.Node, "twilio", "sent")
+		f.replyBySMS("twilio", "SM3", "After a new token")
+		if got := f.replyPath("twilio"); got != path {
+			t.Errorf("a new token has changed the URL from %s to %s", path, got)
+		}
+
+		f.revokeReplyURL("twilio")
 		for range 5 {
 			if status, _ := f.postTwilio(path, "SM2", "STOP"); status != 403 {
 				t.Errorf("the old URL: got %d, want 403", status)
@@ -538,7 +548,7 @@ func TestStopBlocksSMSOfThoseWhoHaveSentUntilStart(t *testing.T) {
 
 		f.replyBySMS("vonage", "1", "START")
 		f.sendSMS(f.bob, "vonage", "suppressed")
-		f.replyBySMS("vonage", "2", "STOP") // replaced by the operator's list
+		f.replyBySMS("vonage", "2", "Halting")
 		f.sendSMS(f.Node, "vonage", "sent")
 		f.replyBySMS("vonage", "3", "halt") // no account gets this reply
 		f.replyBySMS("twilio", "SM3", "START")

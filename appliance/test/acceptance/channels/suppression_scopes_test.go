@@ -88,7 +88,7 @@ func TestLeavingNewsletterBlocksOnlyEmailWithUnsubscribeLink(t *testing.T) {
 		f.WaitForStatus(f.send("ann", map[string]any{"priority": "critical"}), "suppressed")
 		checkSuppressions(t, f.Node, "ann@example.org", "ann@example.org,bulk_email")
 
-		_, err := f.Admin.Erase(t.Context(), erasure.DataSubject{To: "ann@example.org"})
+		_, err := f.Admin.EraseWithOptOuts(t.Context(), "ann@example.org")
 		must(t, "erase the recipient", err)
 		checkSuppressions(t, f.Node)
 	})

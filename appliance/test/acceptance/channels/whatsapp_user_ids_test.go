@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"forebay/appliance/config"
-	"forebay/appliance/internal/erasure"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
@@ -69,7 +68,7 @@ func TestWhatsAppUserIDIsSentListedSuppressedAndErased(t *testing.T) {
 		mustRequest(t, n, 204, "PUT", "/v1/suppressions", exported, "Content-Type", "text/csv")
 		n.WaitForStatus(submit(), "suppressed")
 
-		erased, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: to})
+		erased, err := n.Admin.EraseWithOptOuts(t.Context(), to)
 		if err != nil || erased.Erased != 4 {
 			t.Errorf("erase: got %+v, %v, want 4 messages", erased, err)
 		}

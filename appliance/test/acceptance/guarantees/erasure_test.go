@@ -13,6 +13,7 @@ import (
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
 	"forebay/appliance/test/testenv/pgtest"
+	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/failover"
 )
@@ -104,7 +105,8 @@ func (s rollbackSite) mark() (rollBack func()) {
 
 func (s rollbackSite) erase(subject erasure.DataSubject, wantCount int) {
 	s.t.Helper()
-	resp, err := s.node.Admin.Erase(s.t.Context(), subject)
+	resp, err := admin.Call[erasure.Response](s.t.Context(), s.node.Admin.Client, "POST /erasures",
+		erasure.Request{DataSubject: subject, RemoveOptOuts: subject.To != ""})
 	if err != nil || resp.Erased != wantCount {
 		s.t.Fatalf("erase %+v: got %+v, %v; want %d erased", subject, resp, err, wantCount)
 	}
@@ -231,7 +233,7 @@ func TestErasureTakesNumberAndOwnReferenceOutOfRaftFiles(t *testing.T) {
 		optOut(t, ann, 1)
 		wantInRaft(true, acceptance.PhoneNumber(1), ownReference, sharedReference)
 
-		_, err := n.Admin.Erase(t.Context(), erasure.DataSubject{To: acceptance.PhoneNumber(1)})
+		_, err := n.Admin.EraseWithOptOuts(t.Context(), acceptance.PhoneNumber(1))
 		must(t, "erase", err)
 		time.Sleep(time.Minute)
 

@@ -92,6 +92,4 @@ replies:
   id_pointer: /MessageSid
   from_pointer: /From
   text_pointer: /Body
-  # All presets have this list. Its first seven words are those of the FCC, 47 CFR 64.1200(a)(10).
-  stop: [STOP, QUIT, END, REVOKE, OPT OUT, CANCEL, UNSUBSCRIBE, STOPALL, OPTOUT, OPT-OUT]
-  start: [START, UNSTOP, "YES"]
+  start: ["YES"] # Twilio lifts its own block after this word too

@@ -83,6 +83,3 @@ replies:
   id_pointer: /messageId
   from_pointer: /msisdn
   text_pointer: /text
-  # All presets have this list. Its first seven words are those of the FCC, 47 CFR 64.1200(a)(10).
-  stop: [STOP, QUIT, END, REVOKE, OPT OUT, CANCEL, UNSUBSCRIBE, STOPALL, OPTOUT, OPT-OUT]
-  start: [START, UNSTOP]

@@ -11,3 +11,6 @@ COMMENT ON TABLE stop_positions IS
     'How far this database has followed a cluster''s journal of cancellations, erasures and opt-outs.';
 COMMENT ON COLUMN stop_positions.lists IS 'The suppression lists have all changes up to this position.';
 COMMENT ON COLUMN stop_positions.messages IS 'No message is pending that a stop up to this position forbids.';
+
+COMMENT ON TABLE scoped_suppressions IS 'The entries of the suppression lists that have a scope or a provider.';
+COMMENT ON COLUMN scoped_suppressions.scope IS 'One of bulk_email or sms, or empty for a STOP on WhatsApp.';
