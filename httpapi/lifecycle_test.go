@@ -632,8 +632,8 @@ func TestSuppressionListRoundTrips(t *testing.T) {
 		do("PUT", path, lines, 204, "Content-Type", mediaTypeCSV)
 		do("PUT", path, lines, 415, "Content-Type", mediaTypeJSON)
 		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", mediaTypeCSV); !strings.Contains(text,
-			"Entry 2 ") {
-			t.Errorf("invalid second line: got %s, want a reference to entry 2", text)
+			"Row 2, ") {
+			t.Errorf("invalid second line: got %s, want a reference to row 2", text)
 		}
 		do("DELETE", path+"/CARL@example.org", "", 204)
 		// Some clients escape a slash in the address and some do not. Both forms must work.

@@ -97,10 +97,30 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 func (b *Budget) ReadAtMost(
 	r *http.Request, owner string, limit int64,
 ) (*Buffer, *problem.Problem) {
-	return b.read(r, owner, limit, func(limit int64) *problem.Problem {
-		return problem.New(problem.TooLarge,
-			"The body of this request must not exceed "+strconv.FormatInt(limit, 10)+" bytes.")
-	})
+	return b.read(r, owner, limit, TooLargeProblem)
+}
+
+// TooLargeProblem returns the response for a body that is not a message, and exceeds limit bytes.
+// The connection is closed after this response.
+func TooLargeProblem(limit int64) *problem.Problem {
+	return withConnectionClose(problem.New(problem.TooLarge,
+		"The body of this request must not exceed "+strconv.FormatInt(limit, 10)+" bytes."))
+}
+
+// NewBuffer returns an empty Buffer for Append, which is charged like a large body. The caller must
+// pass it to ReleaseBuffer.
+func (b *Budget) NewBuffer(owner string) *Buffer { return b.newBuffer(-1, owner, false) }
+
+// Append adds text to buf, which must stay within limit bytes. It returns false if there is no
+// memory for that.
+func (b *Budget) Append(buf *Buffer, text string, limit int64) bool {
+	for len(buf.Bytes)+len(text) > cap(buf.Bytes) {
+		if !b.growBuffer(buf, limit) {
+			return false
+		}
+	}
+	buf.Bytes = append(buf.Bytes, text...)
+	return true
 }
 
 func (b *Budget) read(

@@ -1,6 +1,7 @@
 package channels
 
 import (
+	"fmt"
 	"net/url"
 	"regexp"
 	"strings"
@@ -34,6 +35,12 @@ var otherProvidersLists = []string{
 	"Email Address,Address,Phone Number\nann@example.org,1 Main St,(202) 555-0123",
 	"email\n12345\nbob smith@example.org\nann@example.org",
 	listWithFourTypos,
+	"id;email\n1;ann@example.org",
+	`"id";"email"` + "\n1;ann@example.org",
+	"sep=;\nName, first;Email\nAnn, B;ann@example.org",
+	"id\tname\temail\n1\t\tann@example.org",
+	"\xff\xfet\x00o\x00\n\x00" + strings.Join(strings.Split("ann@example.org", ""), "\x00") + "\x00",
+	"The \"Spring\" list of 2026-11-02,\n,\n\n Name , EMAIL_ADDRESS ,,\n,\nM\xfcller, \"ann@example.org\",,\n \n",
 }
 
 const listWithFourTypos = "id,email\n1,bob@example\n2,\n3\n4,ann@example.org\n5,bob2.example.org"
@@ -61,21 +68,33 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 			check("?reason=unsubscribe&scope=bulk_email", file, ann+",unsubscribe,bulk_email")
 		}
 		for file, want := range map[string]string{
-			"address,email\n" + ann + ",bounce":                    ann + ",bounce,all",
-			"sender,customer\nshop@example.org," + ann:             "exactly one column",
-			"email,recipient\nshop@example.org," + ann:             "exactly one column",
-			"address,to\nshop@example.org," + ann:                  "exactly one column",
-			"bob@example.org,email\nbob@example.org," + ann:        "Entry 1 ",
-			"id,email\n1,bob@example\n2":                           "No row has a valid address in column 2",
-			"phone\n+12025550123\n12025550124":                     "Entry 3 ",
-			"phone\n+12025550123\n(202) 555-0124":                  "Entry 3 ",
-			"phone\n+12025550123\n1.2E+10":                         "Entry 3 ",
-			ann + "\nbob@example":                                  "Entry 2 ",
-			"id;email\n1;" + ann:                                   "with commas",
-			`"id";"email"` + "\n1;" + ann:                          "with commas",
-			"\xff\xfet\x00o\x00":                                   "Save it as UTF-8",
-			"address,reason,created_at,scope\n" + ann + ",,,bulk":  "must have the scope",
-			"address,reason\n" + ann + ",unsubscribe\nb@b.org,spm": "Entry 3 ",
+			"Address , Reason,Created_at,SCOPE\n" + ann + ",Unsubscribe,,bulk_email": ann + ",unsubscribe,bulk_email",
+			"scope;reason;address\nbulk_email;unsubscribe;" + ann:                    ann + ",unsubscribe,bulk_email",
+			"Email,Scope,Reason\n" + ann + ",bulk_email,unsubscribe":                 ann + ",unsubscribe,bulk_email",
+			ann + ",BOUNCE\n  \n":                                             ann + ",bounce,all",
+			"sender,customer\nshop@example.org," + ann:                        "exactly one column",
+			"email,recipient\nshop@example.org," + ann:                        "exactly one column",
+			"address,to\nshop@example.org," + ann:                             "exactly one column",
+			"bob@example.org,email\nbob@example.org," + ann:                   "Row 1, column 2, ",
+			"Bob,bob@example.org\nname,email\nAnn," + ann:                     "Row 1, column 1, ",
+			"id,email\n1,bob@example\n2":                                      "No row has a valid address in column 2",
+			"phone\n+12025550123\n12025550124":                                "Row 3, column 1 (phone), ",
+			"phone\n+12025550123\n(202) 555-0124":                             "must start with +",
+			"phone\n+12025550123\n1.2E+10":                                    "must start with +",
+			"phone\n+1 202 555 0123 / 0124":                                   "must be one possible phone number",
+			"Title\n\nnote,phone\n\"a\nb\",+12025550123\n\nc,2025550124":      "Row 6, column 2 (phone), ",
+			ann + "\nbob@example":                                             "Row 2, ",
+			"address,reason,created_at,scope\n" + ann + ",,,bulk":             "column 4 (scope)",
+			"address,reason,created_at\n" + ann + ",,11/02/2026":              "column 3 (created_at)",
+			"name,email,notes\nDoe, John,john@example.org,\nAnn," + ann + ",": "Row 2, column 2 (email), ",
+			"email\n" + ann + ",bob@example.org":                              "Row 2 has an address after",
+			"bob@example.org,bounce\nemail\n" + ann:                           "Row 2, column 1, ",
+			"address,reason,reason\n" + ann:                                   "repeats a name",
+			"address,reason\n" + ann + ",unsubscribe\nb@b.org,spm":            "Row 3, column 2 (reason), ",
+			"12025550123,manual,2026-11-02T10:00:00Z,all,":                    "a spreadsheet drops the +",
+			"{\n \"EmailAddress\": \"" + ann + "\"\n}":                        "The file is JSON",
+			"PK\x03\x04\x14\x00":                                              "workbook",
+			"t\x00o\x00\n\x00":                                                "Save it as CSV in UTF-8",
 		} {
 			check("", file, want)
 		}
@@ -91,13 +110,46 @@ func TestSuppressionImportReadsOtherProvidersLists(t *testing.T) {
 			"Doe, Bob,bob@example.org",
 			`Bob "B" Doe,bob@example.org`,
 		} {
-			check("", "name,to\nAnn,"+ann+"\n"+row, "Entry 3 ")
+			check("", "name,to\nAnn,"+ann+"\n"+row, "Row 3")
 		}
 		check("?reason=unsubscribe&scope=bulk_email", ann+",bounce,,all", ann+",bounce,all")
 		check("?scope=bulk_email", ann, ann+",manual,bulk_email")
 		check("?scope=sms", listWithFourTypos, "requires a phone number")
 		check("?scope=", ann, `"parameter":"scope"`)
 		check("?reason=whim", ann, `"parameter":"reason"`)
+	})
+}
+
+func TestSuppressionImportReadsPhoneNumbersWithPunctuation(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		changeSuppressions(t, n, 204, "PUT", "", "Name,Phone\nAnn,+1 415 555 2671\nBob,+1 (202) 555\u20110123\n"+
+			"Eve,(+49) 151.1234.5678\nJan,'+49 (0)30/123456\n")
+		checkSuppressions(t, n, "+12025550123", "+14155552671", "+4915112345678", "+4930123456")
+	})
+}
+
+// The rows are as long as those of Mailchimp's audience export.
+func TestSuppressionImportKeepsOnlyTheAddressesOfALargeFile(t *testing.T) {
+	testenv.SkipIfShort(t)
+	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		var file strings.Builder
+		file.WriteString("Email Address,First Name,Address,Phone Number,NOTES\n")
+		for i := range 20_000 {
+			fmt.Fprintf(&file, "person%d@example.org,Ann,1 Main St,555-0123,%s\n", i, strings.Repeat("x", 300))
+		}
+
+		changeSuppressions(t, n, 422, "PUT", "", file.String()+"mailto:last@example.org\n")
+		checkSuppressions(t, n)
+		changeSuppressions(t, n, 204, "PUT", "", file.String())
+		if count := strings.Count(n.MustGet("/v1/suppressions?format=csv"), "@"); count != 20_000 {
+			t.Errorf("the list has %d entries, want 20000", count)
+		}
+
+		long := strings.Repeat("a", 60) + "@" + strings.Repeat("b", 60) + ".example\n"
+		changeSuppressions(t, n, 413, "PUT", "", strings.Repeat(long, 40_000))
 	})
 }
 
