@@ -178,9 +178,11 @@ func (c *testCluster) stopDatabase(uint16) {
 		defer c.expectOtherNodesAvailable(n)()
 	}
 	defer c.expectOutage()()
+	endCrash := c.recordPeriod(func(h *runHistory) *periods { return &h.databaseCrashes })
 	c.postgres.Kill()
 	c.awaitDatabaseDown()
 	c.sleepForFaultDuration()
+	endCrash()
 	c.postgres.Start()
 }
 

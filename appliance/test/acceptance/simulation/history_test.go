@@ -47,6 +47,8 @@ type runHistory struct {
 	peerPartitions periods
 	// memberRemovals are the periods in which a running node was not a member of the cluster.
 	memberRemovals periods
+	// databaseCrashes are the periods in which the database was down, and nothing else had failed.
+	databaseCrashes periods
 	// See recovery_test.go for these three fields.
 	outages, gracefulStops periods
 	isolationsByNode       [4]periods

@@ -189,7 +189,7 @@ func (c *checker) checkRepliesArrive() {
 
 // addresseeOf returns the account that must get a reply, or nil if there is none or it is uncertain.
 func (c *checker) addresseeOf(r reply) *accountPlan {
-	if !r.isOnWhatsApp() {
+	if r.quoted.message == nil {
 		return c.swarm.plan.replyAccount()
 	}
 

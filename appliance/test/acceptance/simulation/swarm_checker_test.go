@@ -109,6 +109,7 @@ func newChecker(h *runHistory) *checker {
 		return withoutDatabase.anyOverlaps(fault.start, fault.end)
 	})
 
+	c.extendWaitingReports()
 	c.indexMessages()
 	c.indexRequests()
 	c.indexServices()
@@ -358,9 +359,9 @@ func (c *checker) indexChanges() {
 	}
 	addStop := func(p period, s setting, value string, isCertain bool) {
 		// Without a quorum, a START or a removal is not recorded, and so an open STOP stays in force.
-		mayStayOpen := s.name == settingStop && value != on && c.mayLackQuorum(p) &&
+		mayStayOpen := value != on && c.mayLackQuorum(p) &&
 			slices.ContainsFunc(c.swarm.keywords(), func(k reply) bool {
-				return k.text == "STOP" && k.phoneNumber == s.address && k.start.Before(p.end) && c.mayBeOpenStop(k)
+				return k.text == "STOP" && k.entry(s.owner) == s && k.start.Before(p.end) && c.mayBeOpenStop(k)
 			})
 		if isCertain = isCertain && !mayStayOpen; isCertain {
 			c.changesOf[s] = append(c.changesOf[s], indexedChange{settingChange{p, s, value, true}, true})
@@ -407,12 +408,16 @@ func (c *checker) indexChanges() {
 			addStop(report.period, entry, on, !c.mayBeErased(m))
 		default:
 			add(report.period, entry, on, !c.mayBeErased(m))
+			if outage, hasWaited := c.findOutageOf(report); hasWaited && !c.mayBeErased(m) {
+				c.changesOf[entry] = append(c.changesOf[entry], // before any message that has waited with it
+					indexedChange{settingChange{period{report.start, outage.end}, entry, on, true}, true})
+			}
 		}
 	}
 
 	for _, account := range c.swarm.plan.accounts {
 		for _, k := range c.swarm.keywords() {
-			switch entry := (setting{settingStop, account.name, k.phoneNumber}); {
+			switch entry := k.entry(account.name); {
 			case k.text == "START":
 				addStop(k.period, entry, "", true)
 			case c.mayConcern(k, account):
@@ -421,7 +426,9 @@ func (c *checker) indexChanges() {
 		}
 		for _, e := range c.swarm.erasures {
 			for _, name := range suppressionSettings {
-				add(e.period, setting{name, account.name, e.address}, "", false)
+				if e.removesOptOuts || name == settingBounce {
+					add(e.period, setting{name, account.name, e.address}, "", false)
+				}
 			}
 		}
 	}
@@ -466,7 +473,7 @@ func (c *checker) suppressionAfter(report deliveryReport) (setting, *plannedMess
 func (c *checker) hasTexted(account *accountPlan, k reply) bool {
 	return slices.ContainsFunc(c.messages, func(m *storedMessage) bool {
 		return m.planned.account == account && slices.ContainsFunc(m.requests, func(r vendorRequest) bool {
-			isToPerson := r.route == routeSMS && r.recipients[0] == k.phoneNumber && r.gotResponse(responseAccepted)
+			isToPerson := r.route == k.route() && r.recipients[0] == k.phoneNumber && r.gotResponse(responseAccepted)
 			storedAt := r.end.Add(propagationDelay)
 			return isToPerson && storedAt.Before(k.start) && c.isCalm(period{r.start, storedAt})
 		})
@@ -478,7 +485,8 @@ func (c *checker) hasTexted(account *accountPlan, k reply) bool {
 func (c *checker) mayConcern(k reply, account *accountPlan) bool {
 	return c.mayBeOpenStop(k) || slices.ContainsFunc(c.swarm.submissions, func(s submissionAttempt) bool {
 		isToPerson := func(m *plannedMessage) bool {
-			return m != nil && m.route.isSMS() && m.recipients[0] == k.phoneNumber
+			isOfChannel := m != nil && ((m.route.isSMS() && !k.isOnWhatsApp) || m.route == k.route())
+			return isOfChannel && m.recipients[0] == k.phoneNumber
 		}
 		m := s.message
 		return m.account == account && !s.start.After(k.end) && (isToPerson(m) || isToPerson(m.fallback))
@@ -745,7 +753,7 @@ func (c *checker) describe(planned *plannedMessage) string {
 	}
 	for _, e := range c.swarm.erasures {
 		if slices.Contains(planned.recipientsOfPair(), e.address) {
-			add(e.period, "%s is erased (succeeded %v)", e.address, e.succeeded)
+			add(e.period, "%s is erased (succeeded %v, with opt-outs %v)", e.address, e.succeeded, e.removesOptOuts)
 		}
 	}
 	for _, o := range c.swarm.outages {

@@ -422,7 +422,7 @@ func (c *checker) mayHaveOptedOut(m *storedMessage) bool {
 	return m.mayHaveGot(responseOptedOut, responseUnsubscribed) || len(m.reportsOf(reportOptedOut)) > 0 ||
 		slices.ContainsFunc(m.planned.recipients, func(address string) bool {
 			return c.mayBeSuppressed(m, address, settingManual, settingUnsubscribe, settingComplaint,
-				settingStop, settingBulkEmail)
+				settingStop, settingChatStop, settingBulkEmail)
 		})
 }
 

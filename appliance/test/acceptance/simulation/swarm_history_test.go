@@ -193,16 +193,34 @@ type erasureAttempt struct {
 	period
 	address   string
 	succeeded bool
+	// removesOptOuts is the request's flag. Without it, the erasure may remove only bounces.
+	removesOptOuts bool
 }
 
 // reply is what a person has sent by routeSMS or WhatsApp, and a node has acknowledged.
 type reply struct {
 	period
 	id, phoneNumber, text string
-	quoted                vendorRequest // zero for an SMS
+	isOnWhatsApp          bool
+	sentAt                time.Time     // the same in each repeat
+	quoted                vendorRequest // may be zero; only on WhatsApp
 }
 
-func (r reply) isOnWhatsApp() bool { return r.quoted.message != nil }
+// route returns the provider at whose number the reply has arrived.
+func (r reply) route() route {
+	if r.isOnWhatsApp {
+		return routeWhatsApp
+	}
+	return routeSMS
+}
+
+// entry returns the setting that a keyword changes for an account.
+func (r reply) entry(account string) setting {
+	if r.isOnWhatsApp {
+		return setting{settingChatStop, account, r.phoneNumber}
+	}
+	return setting{settingStop, account, r.phoneNumber}
+}
 
 func (r reply) isKeyword() bool { return r.text == "STOP" || r.text == "START" }
 
@@ -246,11 +264,13 @@ const (
 	settingBounce      settingName = "bounce"
 	settingComplaint   settingName = "complaint"
 	settingStop        settingName = "STOP"
+	settingChatStop    settingName = "STOP on WhatsApp"
 	settingBulkEmail   settingName = "bulk_email"
 )
 
 var suppressionSettings = []settingName{
-	settingManual, settingUnsubscribe, settingBounce, settingComplaint, settingStop, settingBulkEmail,
+	settingManual, settingUnsubscribe, settingBounce, settingComplaint, settingStop, settingChatStop,
+	settingBulkEmail,
 }
 
 // settingChange takes effect at some point of its period, or, unless it is certain, never.
@@ -317,6 +337,9 @@ type deliveryReport struct {
 	messageID string
 	message   *plannedMessage
 	status    reportStatus
+	// acknowledgedAt is set by the checker, which extends the period of a report that may have waited for
+	// the store.
+	acknowledgedAt time.Time
 }
 
 // receivedCallback is a request with a callback of any type, which its receiver may have rejected.
@@ -362,8 +385,9 @@ type accountState struct {
 
 // suppressionView is the schema Suppression of the public API.
 type suppressionView struct {
-	Address string `json:"address"`
-	Scope   string `json:"scope"`
+	Address  string `json:"address"`
+	Scope    string `json:"scope"`
+	Provider route  `json:"provider"`
 }
 
 // tally counts messages by channel and status.

@@ -52,6 +52,8 @@ var allOperations = []operation{
 	{"change an endpoint", 0.6, 1.5, nil, withoutMessage((*actor).changeEndpoint)},
 	{"suppress", 0.6, 1.5, nil, withMessage((*actor).suppress)},
 	{"text STOP", 0.6, 1.5, nil, withoutMessage((*actor).textStop)},
+	{"type STOP on WhatsApp", 0.5, 1, nil, withoutMessage((*actor).typeStop)},
+	{"opt out at the provider", 0.4, 0.7, nil, withoutMessage((*actor).optOutAtProvider)},
 	{"reply", 0.5, 1, nil, withoutMessage((*actor).replyWithText)},
 	{"quote on WhatsApp", 0.6, 1, nil, withoutMessage((*actor).quoteOnWhatsApp)},
 	{"rotate an endpoint's secret", 0.5, 0.7, nil, withoutMessage((*actor).rotateEndpointSecret)},
@@ -451,9 +453,13 @@ func (a *actor) followUpTo(address string) {
 		r = routePush
 	}
 
+	a.followUp(a.planFollowUpTo(r, address))
+}
+
+func (a *actor) planFollowUpTo(r route, address string) *plannedMessage {
 	m := a.planFollowUp(r)
 	m.setRecipient(address)
-	a.followUp(m)
+	return m
 }
 
 // cancelByReference repeats its request for as long as the responses ask for that.
@@ -729,10 +735,15 @@ func (a *actor) suppress(m *plannedMessage) {
 
 // textStop lets a recipient text STOP and START in turn, and an account send an SMS after each. After
 // a second STOP, the vendor repeats the START, as if it had missed the acknowledgment.
-func (a *actor) textStop() {
+func (a *actor) textStop() { a.sendKeywords(routeSMS) }
+
+// typeStop is textStop on WhatsApp, where the accounts also write.
+func (a *actor) typeStop() { a.sendKeywords(routeWhatsApp) }
+
+func (a *actor) sendKeywords(provider route) {
 	phoneNumber, texter := pick(a.random, phoneNumbers), a.account
 	a.record(func(h *swarmHistory) {
-		if texts := filter(h.requests, func(r vendorRequest) bool { return r.route == routeSMS }); len(texts) > 0 {
+		if texts := filter(h.requests, func(r vendorRequest) bool { return r.route == provider }); len(texts) > 0 {
 			text := pick(a.random, texts)
 			phoneNumber, texter = text.recipients[0], a.accounts[slices.Index(a.plan.accounts, text.account)]
 		}
@@ -742,13 +753,17 @@ func (a *actor) textStop() {
 		var lastStart reply
 		for _, word := range []string{"STOP", "START", "STOP"}[:1+a.random.IntN(3)] {
 			a.pause(4 * time.Second)
-			r := a.reply(reply{phoneNumber: phoneNumber, text: word})
+			r := a.reply(reply{phoneNumber: phoneNumber, text: word, isOnWhatsApp: provider == routeWhatsApp})
 
 			sender := texter
 			if word == "STOP" && chance(a.random, 0.5) {
 				sender = pick(a.random, a.accounts)
 			}
-			a.newActor(sender, a.random).followUpTo(phoneNumber)
+			if writer := a.newActor(sender, a.random); r.isOnWhatsApp && chance(a.random, 0.7) {
+				writer.followUp(writer.planFollowUpTo(routeWhatsApp, phoneNumber))
+			} else {
+				writer.followUpTo(phoneNumber)
+			}
 
 			if word == "START" {
 				lastStart = r
@@ -758,6 +773,22 @@ func (a *actor) textStop() {
 			}
 		}
 	})
+}
+
+// optOutAtProvider has routePrimary reject a message as opted out, and then fail any account's login code to
+// the same person, which would move to the fallback at once.
+func (a *actor) optOutAtProvider() {
+	phoneNumber := pick(a.random, phoneNumbers)
+	first := a.planFollowUpTo(routePrimary, phoneNumber)
+	first.firstResponse = responseOptedOut
+	a.followUp(first)
+
+	time.Sleep(propagationDelay)
+	a.pause(2 * time.Second)
+	sender := a.newActor(pick(a.random, a.accounts), a.random)
+	code := sender.planFollowUpTo(routePrimary, phoneNumber)
+	code.fields.Priority, code.firstResponse = "critical", responseTemporary
+	sender.followUp(code)
 }
 
 func (a *actor) replyWithText() {
@@ -775,17 +806,16 @@ func (a *actor) quoteOnWhatsApp() {
 
 	if len(accepted) > 0 {
 		quoted := pick(a.random, accepted)
-		a.reply(reply{phoneNumber: quoted.recipients[0], text: "Yes", quoted: quoted})
+		a.reply(reply{phoneNumber: quoted.recipients[0], text: "Yes", isOnWhatsApp: true, quoted: quoted})
 	}
 }
 
 // reply posts and records a reply, and returns it with its ID.
 func (a *actor) reply(r reply) reply {
-	r.id = a.newIdempotencyKey()
-	start := time.Now()
+	r.id, r.sentAt = a.newIdempotencyKey(), time.Now()
 	a.postReply(r)
 
-	r.period = since(start)
+	r.period = since(r.sentAt)
 	a.record(func(h *swarmHistory) { h.replies = append(h.replies, r) })
 	return r
 }
@@ -793,7 +823,7 @@ func (a *actor) reply(r reply) reply {
 // postReply repeats a reply until a node acknowledges it.
 func (a *actor) postReply(r reply) {
 	url, body := a.replyURL, mustMarshal(map[string]string{"id": r.id, "from": r.phoneNumber, "text": r.text})
-	if r.isOnWhatsApp() {
+	if r.isOnWhatsApp {
 		url, body = "/hooks/whatsapp", whatsAppReplyBody(r)
 	}
 
@@ -839,12 +869,16 @@ func (a *actor) suspend() {
 }
 
 func (a *actor) erase(m *plannedMessage) {
-	e := erasureAttempt{address: a.someone(m)}
+	e := erasureAttempt{address: a.someone(m), removesOptOuts: chance(a.random, 0.3)}
+	body := erasure.Request{DataSubject: erasure.DataSubject{To: e.address}, RemoveOptOuts: e.removesOptOuts}
 	start := time.Now()
-	err := a.callAdmin(a.pickNode(), "POST /erasures", erasure.DataSubject{To: e.address}, nil)
+	err := a.callAdmin(a.pickNode(), "POST /erasures", body, nil)
 
 	e.period, e.succeeded = since(start), err == nil
 	a.record(func(h *swarmHistory) { h.erasures = append(h.erasures, e) })
+	if !slices.Contains(reactingAddresses, e.address) {
+		a.followUpTo(e.address) // which an opt-out must still block
+	}
 }
 
 // reload gives the SMS providers new URLs, changes the random limits, and reloads every node.

@@ -267,7 +267,7 @@ func blocks(name settingName, m *plannedMessage, isCritical bool) bool {
 		return m.route.isSMS()
 	case settingBulkEmail:
 		return m.fields.Unsubscribe
-	case settingUnsubscribe:
+	case settingUnsubscribe, settingChatStop:
 		return !isCritical
 	default:
 		return true
@@ -364,7 +364,8 @@ func (c *checker) mayBeLifted(addition indexedChange, by time.Time) bool {
 
 func (c *checker) checkStartSparesLaterMessages() {
 	c.expectNotSuppressed(func(m *storedMessage, address string) bool {
-		return m.planned.route.isSMS() && c.followsLift(m, setting{settingStop, m.planned.account.name, address})
+		return c.followsLift(m, setting{settingChatStop, m.planned.account.name, address}) ||
+			(m.planned.route.isSMS() && c.followsLift(m, setting{settingStop, m.planned.account.name, address}))
 	})
 }
 
@@ -408,9 +409,9 @@ func (c *checker) checkKeywords() {
 			continue
 		}
 
-		for _, phoneNumber := range phoneNumbers {
-			isListed := slices.Contains(state.suppressions, suppressionView{phoneNumber, "sms"})
-			stop := setting{settingStop, state.account.name, phoneNumber}
+		for _, entry := range stopEntries() {
+			isListed, phoneNumber := slices.Contains(state.suppressions, entry), entry.Address
+			stop := reply{phoneNumber: phoneNumber, isOnWhatsApp: entry.Provider == routeWhatsApp}.entry(state.account.name)
 			if isListed || len(c.changesOf[stop]) > 0 {
 				c.expect(c.mayBe(stop, switchValue(isListed), period{afterTheRun, afterTheRun}), nil,
 					"the STOP entry of %s for %s contradicts the last keyword (listed %v)",

@@ -344,6 +344,9 @@ func (v *vendors) chooseResponse(random *rand.Rand, r vendorRequest, count int, 
 	if r.message != nil && r.message.hasLongUsedReference && count == 1 {
 		return responseTemporary
 	}
+	if r.message != nil && r.message.firstResponse != "" && count == 1 {
+		return r.message.firstResponse
+	}
 	if len(failures) == 0 || count > 3 || chance(random, 0.6) {
 		return responseAccepted
 	}
@@ -641,12 +644,17 @@ func (v *vendors) serveWhatsApp(w http.ResponseWriter, req *http.Request) {
 // https://developers.facebook.com/docs/whatsapp/cloud-api/webhooks/payload-examples.
 func whatsAppReplyBody(r reply) []byte {
 	type object = map[string]any
+	text := object{
+		"id": r.id, "from": strings.TrimPrefix(r.phoneNumber, "+"), "timestamp": fmt.Sprint(r.sentAt.Unix()),
+		"type": "text", "text": object{"body": r.text},
+	}
+	if r.quoted.message != nil {
+		text["context"] = object{"id": r.quoted.providerID}
+	}
+
 	value := object{
 		"messaging_product": "whatsapp", "metadata": object{"phone_number_id": fakes.WhatsAppNumberID},
-		"messages": []object{{
-			"id": r.id, "from": strings.TrimPrefix(r.phoneNumber, "+"), "timestamp": fmt.Sprint(time.Now().Unix()),
-			"type": "text", "text": object{"body": r.text}, "context": object{"id": r.quoted.providerID},
-		}},
+		"messages": []object{text},
 	}
 	return mustMarshal(object{
 		"object": "whatsapp_business_account",

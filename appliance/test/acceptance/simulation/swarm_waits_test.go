@@ -286,6 +286,7 @@ func (c *checker) reasonsFor(w wait) periods {
 			reasons = append(reasons, p.extendedBy(reportWait))
 		}
 	}
+	reasons = append(reasons, c.barredPeriodsOf(w, q)...)
 	q.route, q.service = routeSpare, service(routeSpare)
 	if spareIsDown := c.breakerPeriodsOf(q); len(filter(spareIsDown, w.overlaps)) > 0 {
 		reasons = slices.Concat(reasons, spareIsDown, c.breakerPeriodsOf(w.queue))
