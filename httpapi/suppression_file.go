@@ -183,7 +183,9 @@ func (f *suppressionFile) findFirstRow(start []byte, separator rune) firstRow {
 	}
 }
 
-func isEmailOrPhone(cell string) bool { return message.NormalizeAddress(cleanRecipient(cell)) != "" }
+func isEmailOrPhone(cell string) bool {
+	return message.NormalizeAddress(cleanRecipient(cell)) != ""
+}
 
 // The names of the columns of addresses, as columnName returns them. A column that merely contains
 // addresses could be that of the senders.
@@ -261,7 +263,8 @@ func (f *suppressionFile) parseRow(row int, cells []string) (*message.Suppressio
 	}
 
 	l := &f.layout
-	if l.header != nil && slices.ContainsFunc(cells[min(len(cells), len(l.header)):], isEmailOrPhone) {
+	extraCells := cells[min(len(cells), len(l.header)):]
+	if l.header != nil && slices.ContainsFunc(extraCells, isEmailOrPhone) {
 		return nil, refuseFile(problem.Invalid, "Row %d has an address after the header's last "+
 			"column. Give each address a row, and quote a value that contains a separator.", row)
 	}
@@ -322,7 +325,7 @@ func (s suppressionFields) withoutForeignValues() suppressionFields {
 }
 
 var (
-	// formattedNumberPattern matches a number such as +1 (415) 555-2671, but none with an extension.
+	// formattedNumberPattern matches a number such as +1 (415) 555-2671, without an extension.
 	formattedNumberPattern = regexp.MustCompile(`^\(?\+[\d()./\p{Pd}\p{Zs}\p{Cf}]+$`)
 	// phoneLikePattern matches a text without an @ that has a phone number in any notation: seven
 	// digits, or a spreadsheet's 4.9E+12.

@@ -22,8 +22,8 @@ const (
 	// maxImportedEntryBytes limits what an import keeps of its file: the addresses, and their other
 	// values that are not the default.
 	maxImportedEntryBytes = 4 << 20
-	// importReaderBytes is the most that a suppressionFile holds: mainly 40 bytes for each separator
-	// in a row.
+	// importReaderBytes is the most that a suppressionFile holds: mainly 40 bytes for each
+	// separator in a row.
 	importReaderBytes = 512 << 10
 )
 

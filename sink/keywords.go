@@ -57,7 +57,8 @@ func (k Keywords) Match(text string) Keyword {
 
 func hasKeyword(keywords []string, text string) bool {
 	text = foldKeyword(text)
-	return text != "" && slices.ContainsFunc(keywords, func(keyword string) bool { return foldKeyword(keyword) == text })
+	isText := func(keyword string) bool { return foldKeyword(keyword) == text }
+	return text != "" && slices.ContainsFunc(keywords, isText)
 }
 
 // withoutAccents removes the marks that belong to no script. Those of a script, such as the vowel

@@ -78,7 +78,7 @@ func (l *Log) DeliveryBacklogByAccount() map[string]DeliveryBacklog {
 	return l.readBacklogCounters(&l.prefetch.deliveries.byAccount, message.Critical, message.Low)
 }
 
-// CountReports returns how many of this node's messages in the WAL belong to message.ReportsAccount.
+// CountReports counts this node's undrained messages of message.ReportsAccount.
 func (l *Log) CountReports() int {
 	l.prefetch.mu.Lock()
 	defer l.prefetch.mu.Unlock()

@@ -69,8 +69,15 @@ func open(owner, provider string, at int) Stop {
 }
 
 func start(owner, provider string, at int) Stop {
-	return Stop{Account: owner, At: second(at),
-		Start: &Start{Sender: Sender{Provider: provider, PhoneNumber: number}, Key: fmt.Sprint(provider, at), KeyTTL: time.Hour}}
+	return Stop{
+		Account: owner,
+		At:      second(at),
+		Start: &Start{
+			Sender: Sender{Provider: provider, PhoneNumber: number},
+			Key:    fmt.Sprint(provider, at),
+			KeyTTL: time.Hour,
+		},
+	}
 }
 
 func erasing(s Stop) Stop { s.Erases = true; return s }

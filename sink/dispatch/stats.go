@@ -172,7 +172,8 @@ func (d *Dispatcher) CachedMessagesTo(address string) (envelopes []message.Recor
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, entry := range d.resources.entries {
-		if entry.Delivery != nil && strings.EqualFold(entry.Record.To, address) && !entry.Record.Test {
+		if entry.Delivery != nil && !entry.Record.Test &&
+			strings.EqualFold(entry.Record.To, address) {
 			envelopes = append(envelopes, entry.Record.Envelope())
 		}
 	}

@@ -21,7 +21,7 @@ type Stops interface {
 	IsBeingCanceled(r *message.Record) bool
 }
 
-// ErrFallbackBarred means that a message must return from its fallback, and wait for its own provider.
+// ErrFallbackBarred means that a message must return from its fallback to its own provider.
 var ErrFallbackBarred = errors.New("the recipient has opted out at the message's own provider")
 
 // checkStops returns the change that the stops make to a delivery. If they allow an attempt, the

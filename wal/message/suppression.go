@@ -28,11 +28,12 @@ type Suppression struct {
 }
 
 // ProvidersAccount is the Account of the entries that say who has opted out at a provider. They bar
-// that provider's fallbacks for all accounts, and suppress nothing. No real account can have that name.
+// that provider's fallbacks for all accounts, and suppress nothing. No real account can have that
+// name.
 const ProvidersAccount = "(providers)"
 
-// IsPlain reports whether the entry has neither a scope nor a provider. The stores keep such entries
-// apart from the others.
+// IsPlain reports whether the entry has neither a scope nor a provider. The stores keep such
+// entries apart from the others.
 func (s *Suppression) IsPlain() bool { return s.Scope == ScopeAll && s.Provider == "" }
 
 // Cursor returns the entry's position in its list, which is ordered by address, scope and provider.
@@ -88,14 +89,14 @@ func (m *Message) SuppressionScope() SuppressionScope {
 	return ScopeAll
 }
 
-// IsBlockedOnlyByPlainEntries reports whether a check of the message can skip all entries that have a
-// scope or a provider. The message must have its Parts.
+// IsBlockedOnlyByPlainEntries reports whether a check of the message can skip all entries that have
+// a scope or a provider. The message must have its Parts.
 func (m *Message) IsBlockedOnlyByPlainEntries() bool {
 	return m.Channel != ChannelWhatsApp && m.SuppressionScope() == ScopeAll
 }
 
-// SentThrough returns where the recipient's STOP would arrive: the name of an HTTP provider, or the ID
-// of a WhatsApp number. It returns "" if the record does not say.
+// SentThrough returns where the recipient's STOP would arrive: the name of an HTTP provider, or the
+// ID of a WhatsApp number. It returns "" if the record does not say.
 func (r *Record) SentThrough() string {
 	if r.Channel.Transport() == ChannelHTTP {
 		return r.CurrentProvider

@@ -126,7 +126,11 @@ func commandOptions() map[string][]commandOption {
 		"audit-log": {stringFlags("account", "key"),
 			withResultPrinter(tablePrinter("time", "node", "actor", "account", "remote",
 				"action", "code"))},
-		"erase": {nonEmptyStringFlags("to", "account"), boolFlag("remove-opt-outs"), withValidator(validateMessageSelector)},
+		"erase": {
+			nonEmptyStringFlags("to", "account"),
+			boolFlag("remove-opt-outs"),
+			withValidator(validateMessageSelector),
+		},
 		"verify": {withResultCheck(checkNoMessagesMissing), withParsedFlag("since", "since", parseTime),
 			stringFlags("node")},
 	}

@@ -134,7 +134,8 @@ func TestBounceAffectsOnlyAccountsThatItsSourceIsTrustedFor(t *testing.T) {
 		isTrustedFor := func(account string) bool { return account == trusted }
 
 		err := h.applyEmailReports(t.Context(), reportSourceIMAP, []email.Report{bounce}, isTrustedFor, 0)[0]
-		if errors.Is(err, email.ErrUntrustedMailbox) != (want == 0) || len(store.reports) != want || len(store.suppressions) != want {
+		if errors.Is(err, email.ErrUntrustedMailbox) != (want == 0) || len(store.reports) != want ||
+			len(store.suppressions) != want {
 			t.Errorf("trusted for %s: got reports %v and suppressions %v, error %v; want %d of each",
 				trusted, store.reports, store.suppressions, err, want)
 		}

@@ -30,7 +30,8 @@ func TestMailboxOfAssignedProviderIsTrustedOnlyForItsAccounts(t *testing.T) {
 		wantTrusted       bool
 	}{{"private", "own", true}, {"private", "rich", false}, {"private", "poor", false},
 		{"fast", "rich", true}, {"fast", "own", true}, {"email", "poor", true}, {"email", "own", true}} {
-		if trusted := mailboxAccountFilter(c.provider, listAccounts, canSendThrough)(c.account); trusted != c.wantTrusted {
+		trusted := mailboxAccountFilter(c.provider, listAccounts, canSendThrough)(c.account)
+		if trusted != c.wantTrusted {
 			t.Errorf("mailbox of provider %s, account %s: got trusted = %v", c.provider, c.account, trusted)
 		}
 	}

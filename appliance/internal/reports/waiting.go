@@ -124,7 +124,9 @@ func (h *Handler) Insert(ctx context.Context, store Inserter, batch []message.Re
 			isRejected[r.ID] = true
 		}
 	}
-	results, err := store.Insert(ctx, slices.DeleteFunc(records, func(r message.Record) bool { return isRejected[r.ID] }))
+	records = slices.DeleteFunc(records, func(r message.Record) bool { return isRejected[r.ID] })
+
+	results, err := store.Insert(ctx, records)
 	if err != nil {
 		return nil, err
 	}

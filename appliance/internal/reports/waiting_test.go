@@ -33,7 +33,11 @@ func newHandlerInOutage(t *testing.T) (*Handler, *reportLog, error) {
 	if err := format.Raise("the test", compat.V5); err != nil {
 		t.Fatal(err)
 	}
-	return newUnconfiguredHandler(Config{WAL: log, Format: format}), log, &sink.UnavailableError{Err: errors.New("down")}
+	return newUnconfiguredHandler(
+			Config{WAL: log, Format: format},
+		), log, &sink.UnavailableError{
+			Err: errors.New("down"),
+		}
 }
 
 func TestReportsThatAccountsCanInventLeaveRoomForTheOthers(t *testing.T) {

@@ -131,7 +131,8 @@ func (s *Service) applyJournal(ctx context.Context, r *message.Record) (message.
 	state, err := s.applyLists(ctx, *r, m.ListPosition)
 	for _, open := range m.Open {
 		entries := s.stopEntries(open, []string{r.Account})
-		if err != nil || !state.Status.IsPending() || r.IsExemptFrom(entries[0]) || !s.canWriteTo(r.Account, open.Open) {
+		if err != nil || !state.Status.IsPending() || r.IsExemptFrom(entries[0]) ||
+			!s.canWriteTo(r.Account, open.Open) {
 			continue
 		}
 

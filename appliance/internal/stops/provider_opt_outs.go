@@ -109,7 +109,8 @@ func (s *Service) liftProviderOptOuts(ctx context.Context) error {
 			batch = append(batch, <-s.acceptances)
 		}
 
-		if err := s.liftAccepted(ctx, batch); err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrUnavailable) {
+		err := s.liftAccepted(ctx, batch)
+		if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrUnavailable) {
 			s.cfg.Logger.Warn("cannot lift opt-outs at providers; their fallbacks stay barred", "err", err)
 		}
 	}

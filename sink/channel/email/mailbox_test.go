@@ -129,7 +129,8 @@ func TestReportThatWasNotAppliedIsNotDeleted(t *testing.T) {
 			mailbox.Deliver(t, abuseReport)
 
 			err := c.ReadMailbox(t.Context(), ignoreParseResult, func(context.Context, Report) error { return result })
-			if emails, unread := mailbox.MessageCounts(t); err != nil || int(emails) != want[0] || int(unread) != want[1] {
+			emails, unread := mailbox.MessageCounts(t)
+			if err != nil || int(emails) != want[0] || int(unread) != want[1] {
 				t.Errorf("after %v: got %d emails, %d unread and %v; want %v", result, emails, unread, err, want)
 			}
 		})

@@ -45,7 +45,8 @@ func TestListWithStopItselfReplacesTheBuiltInWords(t *testing.T) {
 func TestKeywordsIgnoreCaseAndAccents(t *testing.T) {
 	s := gateway.Settings{Replies: gateway.ReplySettings{
 		Stop: []string{"İPTAL", "ÇIKIŞ", "ARRET", "SCHLUSS", "ΤΈΛΟΣ", "बंद"}, Start: []string{"SÍ"}}}
-	checkKeyword(t, s, "{}", "stop", "iptal", "IPTAL", "çıkış", "cikis", "Arrêt", "Arre\u0302t", "Schluß", "τελος", "Stóp")
+	checkKeyword(t, s, "{}", "stop", "iptal", "IPTAL", "çıkış", "cikis",
+		"Arrêt", "Arre\u0302t", "Schluß", "τελος", "Stóp")
 	checkKeyword(t, s, "{}", "start", "si")
 	checkKeyword(t, s, "{}", "", "बद")
 }

@@ -314,12 +314,15 @@ func (s *Store) FindSuppressions(
 	err = s.withSnapshot(ctx, "find_suppressions", func(snap *snapshot) error {
 		for _, account := range accounts {
 			for _, address := range addresses {
-				plain, err := s.readSuppressions(snap.txn, suppressionKey(account, address))
-				others, otherErr := s.readSuppressions(snap.txn, scopedSuppressionsKey(account, address))
-				if err := cmp.Or(err, otherErr); err != nil {
-					return err
+				for _, key := range [][]byte{
+					suppressionKey(account, address), scopedSuppressionsKey(account, address),
+				} {
+					entries, err := s.readSuppressions(snap.txn, key)
+					if err != nil {
+						return err
+					}
+					found = append(found, entries...)
 				}
-				found = append(append(found, plain...), others...)
 			}
 		}
 		return nil

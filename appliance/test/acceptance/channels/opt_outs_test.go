@@ -53,8 +53,8 @@ func TestStopOnWhatsAppBlocksAllButCriticalMessagesUntilStart(t *testing.T) {
 		f.bob.WaitForStatus(waiting, "suppressed")
 		checkWhatsApp(f.bob, acceptance.Patient, "low", "suppressed")
 		checkWhatsApp(f.bob, acceptance.Patient, "critical", "sent")
-		f.bob.WaitForStatus(f.bob.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.Patient, "body": "Sale"}),
-			"suppressed")
+		sms := f.bob.MustSubmit(map[string]any{"channel": "sms", "to": acceptance.Patient, "body": "Sale"})
+		f.bob.WaitForStatus(sms, "suppressed")
 
 		// START lifts neither the account's own entry, nor a STOP that was typed after it.
 		changeSuppressions(t, f.bob, 204, "PUT", acceptance.Patient, `{"reason":"unsubscribe"}`)

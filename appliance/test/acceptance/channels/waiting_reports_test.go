@@ -93,7 +93,8 @@ func TestDeliveryReportFromAnOutageCancelsAFallbackThatBecameDueInIt(t *testing.
 		smsReport := *f.reportPath.Load() + "?MessageStatus=delivered"
 
 		m := acceptance.WhatsAppSubmission(acceptance.Patient)
-		m["ttl_seconds"], m["fallback"] = 30, map[string]any{"channel": "sms", "to": acceptance.Patient, "body": "Hello"}
+		m["ttl_seconds"] = 30
+		m["fallback"] = map[string]any{"channel": "sms", "to": acceptance.Patient, "body": "Hello"}
 		id := f.MustSubmit(m)
 		f.WaitForStatus(id, "sent")
 		wamid, _ := f.graphAPI.lastMessage()

@@ -411,7 +411,8 @@ func (c *checker) checkKeywords() {
 
 		for _, entry := range stopEntries() {
 			isListed, phoneNumber := slices.Contains(state.suppressions, entry), entry.Address
-			stop := reply{phoneNumber: phoneNumber, isOnWhatsApp: entry.Provider == routeWhatsApp}.entry(state.account.name)
+			keyword := reply{phoneNumber: phoneNumber, isOnWhatsApp: entry.Provider == routeWhatsApp}
+			stop := keyword.entry(state.account.name)
 			if isListed || len(c.changesOf[stop]) > 0 {
 				c.expect(c.mayBe(stop, switchValue(isListed), period{afterTheRun, afterTheRun}), nil,
 					"the STOP entry of %s for %s contradicts the last keyword (listed %v)",
