@@ -99,6 +99,8 @@ func TestAdminCommands(t *testing.T) {
 		{"account cancel acme", "POST /accounts/acme/cancel", "canceled  3"},
 		{"erase --to a@b.example", `POST /erasures {"to":"a@b.example"}`,
 			"erased     3\nbackups    2026-11-23 13:20:00\n"},
+		{"erase --to a@b.example --remove-opt-outs", `POST /erasures {"remove_opt_outs":true,"to":"a@b.example"}`,
+			"erased     3"},
 		{"account delete acme --waiting cancel", "DELETE /accounts/acme?waiting=cancel", "deleted  acme"},
 		{"key list acme", "GET /accounts/acme/keys",
 			"k1  acme     yes   -       2026-11-23 13:20:00  -           -             -           2026-11-24 " +

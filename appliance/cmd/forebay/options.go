@@ -238,7 +238,7 @@ func requireAccountOrPlatform(values map[string]any, args []string) string {
 }
 
 func validateMessageSelector(values map[string]any, _ []string) string {
-	if len(values) != 1 {
+	if (values["to"] == nil) == (values["account"] == nil) {
 		return "specify either --to or --account"
 	}
 	return ""
