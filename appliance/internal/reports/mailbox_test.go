@@ -47,7 +47,7 @@ func TestOnlyLeaderKeepsMailboxConnection(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer channel.Close()
-		h := newUnconfiguredHandler(Config{Cluster: &raftstate.Node{}})
+		h := newUnconfiguredHandler(Config{Cluster: &raftstate.Node{}, Channels: plainTokens{}})
 		h.providers.Store(&providerSet{emailChannels: map[string]*email.Channel{"email": channel}})
 
 		var isLeader atomic.Bool

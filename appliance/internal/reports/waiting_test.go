@@ -33,11 +33,8 @@ func newHandlerInOutage(t *testing.T) (*Handler, *reportLog, error) {
 	if err := format.Raise("the test", compat.V5); err != nil {
 		t.Fatal(err)
 	}
-	return newUnconfiguredHandler(
-			Config{WAL: log, Format: format},
-		), log, &sink.UnavailableError{
-			Err: errors.New("down"),
-		}
+	down := &sink.UnavailableError{Err: errors.New("down")}
+	return newUnconfiguredHandler(Config{WAL: log, Format: format}), log, down
 }
 
 func TestReportsThatAccountsCanInventLeaveRoomForTheOthers(t *testing.T) {

@@ -23,8 +23,8 @@ const (
 	// when it returns, or when its follower stores them.
 	countReportsTimeout = 500 * time.Millisecond
 	reportPollInterval  = 50 * time.Millisecond
-	// maxReportWait ends the hold if some report cannot be applied.
-	maxReportWait = 15 * time.Second
+	// maxReportStall ends the hold if some report cannot be applied.
+	maxReportStall = 15 * time.Second
 )
 
 var errReportsWaiting = errors.New("reports from the store's outage are being applied")
@@ -33,8 +33,10 @@ var errReportsWaiting = errors.New("reports from the store's outage are being ap
 type reportGate struct {
 	openFor atomic.Pointer[time.Time] // the store's Health.UpSince
 
-	mu                     sync.Mutex // guards the fields below
-	closedFor, closedSince time.Time
+	mu          sync.Mutex // guards the fields below
+	closedFor   time.Time  // the same as openFor
+	fewestCount int        // of the reports that were left for closedFor
+	fewestSince time.Time
 }
 
 func (g *reportGate) isOpen(upSince time.Time) bool {
@@ -42,14 +44,17 @@ func (g *reportGate) isOpen(upSince time.Time) bool {
 	return openFor != nil && openFor.Equal(upSince)
 }
 
-// closedDuration returns the time since its first call with upSince.
-func (g *reportGate) closedDuration(upSince time.Time) time.Duration {
+// observe notes how many reports are left, and opens the gate if there are none, or if their number has
+// stopped falling.
+func (g *reportGate) observe(upSince time.Time, count int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.closedSince.IsZero() || !g.closedFor.Equal(upSince) {
-		g.closedFor, g.closedSince = upSince, time.Now()
+	if g.fewestSince.IsZero() || !g.closedFor.Equal(upSince) || count < g.fewestCount {
+		g.closedFor, g.fewestCount, g.fewestSince = upSince, count, time.Now()
 	}
-	return time.Since(g.closedSince)
+	if count == 0 || time.Since(g.fewestSince) >= maxReportStall {
+		g.openFor.Store(&upSince)
+	}
 }
 
 // AreReportsWaiting reports whether the store is up, but still lacks reports from its last outage.
@@ -71,15 +76,15 @@ func (s *Service) checkReports(ctx context.Context, _ []struct{}) error {
 	}
 
 	count := s.cfg.WAL.CountReports()
-	if count == 0 && s.cfg.Format.Current() >= compat.V5 {
+	if s.cfg.Format.Current() >= compat.V5 {
 		callCtx, cancel := context.WithTimeout(ctx, countReportsTimeout)
 		defer cancel()
 		admin.CallOtherNodes(callCtx, s.cfg.Nodes, admin.NodeRequest{Route: routeCountReports},
 			func(n int, _ error) { count += n })
 	}
 
-	if ctx.Err() == nil && (count == 0 || s.reports.closedDuration(upSince) >= maxReportWait) {
-		s.reports.openFor.Store(&upSince)
+	if ctx.Err() == nil {
+		s.reports.observe(upSince, count)
 	}
 	return nil
 }
