@@ -233,6 +233,9 @@ func (w *channelsHarness) reloadWith(key, value string) reload.Result {
 	sections := map[string][]string{}
 	for k, v := range mergedConfig {
 		section, name, _ := strings.Cut(k, ".")
+		if outer, inner, isNested := strings.Cut(name, "."); isNested {
+			name, v = outer, "{"+inner+": "+v+"}"
+		}
 		sections[section] = append(sections[section], name+": "+v)
 	}
 	text := "circuit_breaker: {failure_threshold: 1000}\ndelivery: {max_attempts: 1}\nchannels:\n"
@@ -255,6 +258,24 @@ func (w *channelsHarness) acceptsEmailFromShop() bool {
 	status, _ := w.Node.Request("POST", "/v1/messages",
 		`{"channel":"email","from":"a@shop.example","to":"a@example.org","subject":"s","body":"b"}`)
 	return status == http.StatusAccepted
+}
+
+// isListedAfter reports whether texts from the last recipient on WhatsApp leave it on the suppression list, and
+// removes the entry.
+func (w *channelsHarness) isListedAfter(texts ...string) bool {
+	number := fmt.Sprintf("4915112345%03d", len(w.submittedIDs)-1)
+	for _, text := range texts {
+		time.Sleep(time.Second)
+		body := fmt.Sprintf(`{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{
+			"metadata":{"phone_number_id":"111"},
+			"messages":[{"id":"%d","from":%q,"type":"text","text":{"body":%q}}]}}]}]}`,
+			time.Now().Unix(), number, text)
+		w.Node.RequestWithoutDefaultHeaders("POST", "/hooks/whatsapp", body, "X-Hub-Signature-256",
+			fakes.HubSignature("app", []byte(body)))
+	}
+
+	defer w.Node.Request("DELETE", "/v1/suppressions/+"+number, "")
+	return strings.Contains(w.Node.MustGet("/v1/suppressions"), number)
 }
 
 func (w *channelsHarness) acceptsWhatsAppReply() bool {
@@ -426,6 +447,8 @@ func TestReloadAppliesEveryChannelConfigKey(t *testing.T) {
 			"whatsapp.verify_token_file": {w.secretFile("another-verify"), nil,
 				w.whatsAppTokenAcceptedCondition("another-verify")},
 			"whatsapp.reply_account":       {"acme", nil, w.acceptsWhatsAppReply},
+			"whatsapp.replies.stop":        {"[HALT]", w.submitWhatsApp, func() bool { return w.isListedAfter("halt") }},
+			"whatsapp.replies.start":       {"[GO]", w.submitWhatsApp, func() bool { return !w.isListedAfter("STOP", "go") }},
 			"whatsapp.allowed_countries":   {"[DE]", nil, w.rejectsWhatsAppToFrance},
 			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
 			"whatsapp.unknown_outcome":     {"fail", nil, isApplied("whatsapp.unknown_outcome", "fail")},

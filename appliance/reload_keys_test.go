@@ -48,6 +48,7 @@ var alternativeValuesByConfigKey = map[string]string{
 	"portal.color": `"#635bff"`, "portal.frame_ancestors": "[app.example.org]",
 	"portal.event_types":          "[{name: a, example: {b: 1}}]",
 	"channels.email.allowed_from": "[shop.example]", "channels.whatsapp.allowed_countries": "[DE]",
+	"channels.whatsapp.replies.stop": "[HALT]", "channels.whatsapp.replies.start": "[GO]",
 	"http.max_body_bytes": "512KiB",
 	"buffer.replicas":     "1", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000",
 	"database.min_pool_size": "3", "memory.limit": "256MiB",

@@ -290,7 +290,6 @@ func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
 		}
 		post("stop")
 		post("stop")
-		f.postWhatsApp(200, whatsAppText("in.1", "STOP", "")) // WhatsApp has no keywords
 		f.sendWhatsApp(f.Node, acceptance.Patient)
 		if status, text := f.Request(http.MethodPut, "/v1/suppressions/"+acceptance.Patient,
 			`{"reason":"unsubscribe"}`); status != 204 {
@@ -298,7 +297,7 @@ func TestMarketingPreferenceIsPassedOnAndChangesNoSuppression(t *testing.T) {
 		}
 		post("resume")
 		f.WaitForStatus(f.MustSubmit(acceptance.WhatsAppSubmission(acceptance.Patient)), "suppressed")
-		f.checkReplies("acme", "", "", "STOP")
+		f.checkReplies("acme", "", "")
 	})
 }
 

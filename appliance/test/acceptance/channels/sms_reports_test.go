@@ -334,7 +334,7 @@ func TestSMSReportsSurviveCrash(t *testing.T) {
 	})
 }
 
-func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
+func TestSMSReportWaitsWhileStoreIsUnavailable(t *testing.T) {
 	testenv.SkipIfShort(t)
 	acceptance.RunOnVirtualTime(t, func(t *testing.T) {
 		pg := pgtest.StartPostgres(t)
@@ -343,17 +343,13 @@ func TestSMSReportGets503WhileStoreIsUnavailable(t *testing.T) {
 		id, r := v.send(n, "sms", acceptance.PhoneNumber(0))
 		pg.Stop(pgtest.StopFast)
 		for range 2 { // before and after the node has noticed
-			if status := r.report(n, "delivered"); status != 503 {
-				t.Errorf("got status %d without the store, want 503", status)
+			if status := r.report(n, "delivered"); status != 200 {
+				t.Errorf("got status %d without the store, want 200", status)
 			}
 			time.Sleep(5 * time.Second)
 		}
 		pg.Start()
 		time.Sleep(15 * time.Second)
-		wantSMS(t, n, id, "sent")
-		if status := r.report(n, "delivered"); status != 200 {
-			t.Errorf("the repeated report got status %d", status)
-		}
 		wantSMS(t, n, id, "delivered final")
 	})
 }
