@@ -230,7 +230,8 @@ func (c *checker) checkCriticalMessagesMove() {
 
 		first, second := m.requests[0], m.requests[1]
 		isRejected := first.gotResponse(responseServerError, responseGatewayTimeout)
-		if isRejected && !c.mayBeDown(routeSpare, period{first.start, second.start}) {
+		mayStay := c.mayBeDown(routeSpare, period{first.start, second.start}) || c.mayBeBarred(m.planned, second.start)
+		if isRejected && !mayStay {
 			c.expectOf(m, second.route == routeSpare, "stayed with its provider after a 5xx")
 		}
 	}

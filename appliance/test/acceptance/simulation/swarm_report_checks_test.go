@@ -76,25 +76,28 @@ func (c *checker) isRecordedOptOut(r vendorRequest) bool {
 		c.isCalm(period{r.start, r.end.Add(propagationDelay)})
 }
 
+// mayBeBarred reports whether the recipient of a message may have opted out at routePrimary before t.
+func (c *checker) mayBeBarred(m *plannedMessage, t time.Time) bool {
+	return slices.ContainsFunc(c.requestsAt[service(routePrimary)], func(r vendorRequest) bool {
+		isReported := func(report deliveryReport) bool {
+			return report.messageID == r.id && report.status == reportOptedOut
+		}
+		return r.start.Before(t) && r.recipients[0] == m.recipients[0] &&
+			(r.response == responseOptedOut || r.response == responseUnsubscribed ||
+				slices.ContainsFunc(c.swarm.reports, isReported))
+	})
+}
+
 // barredPeriodsOf returns when a message may have waited for routePrimary, because its recipient had opted out
 // there. Each time that it would have moved to the fallback, it waits for barredDelay.
 func (c *checker) barredPeriodsOf(w wait, primary queue) (barred periods) {
 	const barredDelay = 15 * time.Second
-
-	requests := c.requestsAt[service(routePrimary)]
-	mayBeBarred := slices.ContainsFunc(requests, func(r vendorRequest) bool {
-		isOptOut := r.response == responseOptedOut || r.response == responseUnsubscribed ||
-			slices.ContainsFunc(c.swarm.reports, func(report deliveryReport) bool {
-				return report.messageID == r.id && report.status == reportOptedOut
-			})
-		return r.start.Before(w.end) && r.recipients[0] == w.about.recipients[0] && isOptOut
-	})
-	if !mayBeBarred {
+	if !c.mayBeBarred(w.about, w.end) {
 		return nil
 	}
 
 	moves := slices.Concat(c.breakerPeriodsOf(primary), c.obstaclesOf(primary), c.refusalsAt(primary.service))
-	for _, r := range requests {
+	for _, r := range c.requestsAt[primary.service] {
 		if !r.gotResponse(responseAccepted) {
 			moves = append(moves, r.extendedBy(pace.FallbackDuration))
 		}
