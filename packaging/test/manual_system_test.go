@@ -46,6 +46,7 @@ var testedElsewhere = map[string]string{
 	"forebay plan delete":                             "TestPlansCanBeChangedByCommandAndByFile",
 	"forebay outbox":                                  "TestOutboxSendsOnlyCommittedRows",
 	"forebay alert test":                              "TestAlertTestShowsEachResponse",
+	"forebay provider":                                "TestReplyURLIsOnlyForAdminsAndEndsWhenItIsRevoked",
 	"forebay provider list":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test":                           "TestProvidersFallBackAndServeOnlyAssignedAccounts",
 	"forebay provider test sms":                       "TestProviderExamplesInManual",
