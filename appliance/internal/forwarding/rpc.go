@@ -176,29 +176,31 @@ func (s *Store) forwardOperation(ctx context.Context, node uint16, path string, 
 }
 
 // insertForPeer can be called while this node is starting, before its Inserter is ready.
-func (s *Store) insertForPeer(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+func (s *Store) insertForPeer(ctx context.Context, _ uint16, batch []message.Record) ([]sink.InsertResult, error) {
 	if health := s.Database.Health(); health.FirstConnectPending {
 		return nil, &sink.UnavailableError{Err: errors.New(health.Detail)}
 	}
 	return s.cfg.Inserter.Insert(ctx, batch)
 }
 
+func (s *Store) recordChangesForPeer(ctx context.Context, peer uint16, wireChanges []forwardedStateChange) (
+	none struct{}, err error) {
+	changes := make([]sink.DeliveryChange, len(wireChanges))
+	for i, c := range wireChanges {
+		d := &sink.Delivery{Record: c.Record}
+		changes[i] = sink.DeliveryChange{Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos)}
+	}
+	return none, s.Database.RecordChangesOf(sink.WithReservedConnections(ctx), peer, changes)
+}
+
 // registerHandlers registers the handlers for operations that other nodes forward to this node.
 func (s *Store) registerHandlers() {
 	registerHandler(s, rpcInsert, s.insertForPeer)
-	registerHandler(s, rpcList, s.Database.List)
-	registerHandler(s, rpcSaveDeliveryChanges,
-		func(ctx context.Context, wireChanges []forwardedStateChange) (none struct{}, err error) {
-			changes := make([]sink.DeliveryChange, len(wireChanges))
-			for i, c := range wireChanges {
-				d := &sink.Delivery{Record: c.Record}
-				changes[i] = sink.DeliveryChange{
-					Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos),
-				}
-			}
-			return none, s.Database.RecordChanges(sink.WithReservedConnections(ctx), changes)
-		})
-	registerHandler(s, rpcGet, func(ctx context.Context, req getMessageRequest) (message.Record, error) {
+	registerHandler(s, rpcSaveDeliveryChanges, s.recordChangesForPeer)
+	registerHandler(s, rpcList, func(ctx context.Context, _ uint16, q message.Query) (message.Page, error) {
+		return s.Database.List(ctx, q)
+	})
+	registerHandler(s, rpcGet, func(ctx context.Context, _ uint16, req getMessageRequest) (message.Record, error) {
 		if req.Durable {
 			ctx = sink.WithDurableReads(ctx)
 		}
@@ -209,13 +211,13 @@ func (s *Store) registerHandlers() {
 // registerHandler registers the function handle as the RPC handler for path. The registered handler
 // decodes requests from JSON and encodes responses as JSON. It also converts the store's errors to
 // error codes.
-func registerHandler[Req, Resp any](s *Store, path string, handle func(context.Context, Req) (Resp, error)) {
-	s.cfg.Net.Handle(path, func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
+func registerHandler[Req, Resp any](s *Store, path string, handle func(context.Context, uint16, Req) (Resp, error)) {
+	s.cfg.Net.Handle(path, func(ctx context.Context, peer uint16, body []byte) ([]byte, error) {
 		var req Req
 		if err := json.Unmarshal(body, &req); err != nil {
 			return nil, fmt.Errorf("decode forwarded request: %w", err)
 		}
-		resp, err := handle(ctx, req)
+		resp, err := handle(ctx, peer, req)
 		unavailableErr, isDown := errors.AsType[*sink.UnavailableError](err)
 		switch {
 		case err == nil:

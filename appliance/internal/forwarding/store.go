@@ -32,6 +32,8 @@ type Database interface {
 	sink.Store
 	sink.Queue
 	Adopt(ctx context.Context) error // see postgres.Store.Adopt
+	// RecordChangesOf is RecordChanges on behalf of another node, whose queues it then checks.
+	RecordChangesOf(ctx context.Context, node uint16, changes []sink.DeliveryChange) error
 }
 
 // RPCTransport carries RPCs between nodes. It is implemented by peernet.Net.

@@ -28,6 +28,7 @@ type testCluster struct {
 	dropResponses bool // RPCs take effect, but their responses are lost
 	commitsFail   bool // affects only durable reads
 	inserterCalls int
+	lastChangesOf uint16 // the node whose changes were recorded last
 }
 
 // testNode is a simulated node. It implements Net, and also Database, whose behavior depends on the
@@ -156,6 +157,10 @@ func (n *testNode) Insert(ctx context.Context, batch []message.Record) ([]sink.I
 }
 
 func (n *testNode) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
+	return n.RecordChangesOf(ctx, n.id, changes)
+}
+
+func (n *testNode) RecordChangesOf(ctx context.Context, node uint16, changes []sink.DeliveryChange) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if err := n.reachDatabaseLocked(ctx); err != nil {
@@ -166,6 +171,7 @@ func (n *testNode) RecordChanges(ctx context.Context, changes []sink.DeliveryCha
 		r.State = c.State
 		n.storedRecords[r.ID] = r
 	}
+	n.lastChangesOf = node
 	return nil
 }
 
@@ -240,7 +246,7 @@ func TestStartingNodeRefusesForwardedInsert(t *testing.T) {
 		cluster := newTestCluster(t)
 		cluster.setDatabaseLinks(linkUntried)
 
-		_, err := cluster.nodes[1].store.insertForPeer(t.Context(), []message.Record{newRecord(1)})
+		_, err := cluster.nodes[1].store.insertForPeer(t.Context(), 2, []message.Record{newRecord(1)})
 		if !errors.Is(err, message.ErrUnavailable) || cluster.inserterCalls > 0 {
 			t.Errorf("got %v after %d calls of the Inserter, want an outage and none", err, cluster.inserterCalls)
 		}
@@ -288,6 +294,9 @@ func TestNodeWithoutDatabaseConnectionForwardsInserts(t *testing.T) {
 		storedRecord.State = nextState
 		if d := cmp.Diff(storedRecord, cluster.storedRecords[r.ID]); d != "" || err != nil {
 			t.Errorf("RecordChanges: error %v, stored record (-want +got):\n%s", err, d)
+		}
+		if cluster.lastChangesOf != n.id {
+			t.Errorf("the changes were recorded as those of node %d, want %d", cluster.lastChangesOf, n.id)
 		}
 		if got, err := n.store.Get(t.Context(), "a", r.ID); err != nil || !cmp.Equal(got, storedRecord) {
 			t.Errorf("Get = %+v, %v; want the stored record", got, err)

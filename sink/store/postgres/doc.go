@@ -173,7 +173,8 @@
 // insert or reschedule deliveries after the takeover. A process that has lost its queue detects the
 // loss at its next heartbeat or write, and creates a new queue. Outcomes that it records late still
 // update the messages, and a final outcome still deletes the delivery, but the remaining deliveries
-// keep the schedule that the new owner has for them.
+// keep the schedule that the new owner has for them. Its other changes are dropped: see
+// dropStaleDecisions.
 //
 // # A slow database
 //

@@ -25,14 +25,14 @@ func asMergeOnlyChange(c sink.DeliveryChange) sink.DeliveryChange {
 // because the provider's response contains text that violates a constraint. The change is then
 // retried without the text of the provider's response. If the retry fails too, the message is
 // removed from the delivery queue; see quarantineDeliveries.
-func (s *Store) recordOrQuarantineChanges(ctx context.Context, changes []sink.DeliveryChange) error {
-	recordAll := func(subset []sink.DeliveryChange) error { return s.recordChangesTx(ctx, subset) }
+func (s *Store) recordOrQuarantineChanges(ctx context.Context, node uint16, changes []sink.DeliveryChange) error {
+	recordAll := func(subset []sink.DeliveryChange) error { return s.recordChangesTx(ctx, node, subset) }
 	return bisectOnRejection(changes, recordAll, func(c sink.DeliveryChange, reason error) error {
 		s.logger.Error("the database rejects an outcome: recording it without the provider's "+
 			"response",
 			"id", c.Record.ID, "reason", describeError(reason))
 		c.State = withoutProviderText(c.State)
-		err := s.recordChangesTx(ctx, []sink.DeliveryChange{c})
+		err := s.recordChangesTx(ctx, node, []sink.DeliveryChange{c})
 		if rejection, isRejected := errors.AsType[*rowRejectedError](err); isRejected {
 			err = s.quarantineRejectedMessage(ctx, c.Record.ID, rejection.err)
 		}
@@ -53,11 +53,16 @@ func withoutProviderText(s message.State) message.State {
 	return s
 }
 
-// recordChangesTx writes the given changes in one transaction. Each change expects its message to
+// recordChangesTx writes a node's changes in one transaction. Each change expects its message to
 // have a certain status. If the stored status differs, recordChangesTx locks and reads the
 // message's row, and merges the change into the stored state.
-func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChange) error {
+func (s *Store) recordChangesTx(ctx context.Context, node uint16, changes []sink.DeliveryChange) error {
 	return s.updateMessages(ctx, "record_outcomes", func(ctx context.Context, tx *transaction) error {
+		changes, err := tx.dropStaleDecisions(ctx, node, changes)
+		if err != nil {
+			return err
+		}
+
 		conflictingChanges, err := tx.applyStateChangesAfter(ctx, lockBeforeReports(changes), changes)
 		if err != nil || len(conflictingChanges) == 0 {
 			return err
@@ -87,6 +92,44 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.DeliveryChan
 	})
 }
 
+// isDecision reports whether c only says what is to happen to a pending message, such as an attempt
+// or a deferral. Other changes record what has happened, and hold whoever owns the queue.
+func isDecision(c *sink.DeliveryChange) bool {
+	isSame := func(a, b message.Attempt) bool { return a.At.Equal(b.At) }
+	return c.State.Status.IsPending() && slices.EqualFunc(c.State.Attempts, c.Record.Attempts, isSame)
+}
+
+// findUnownedSQL returns those of the deliveries $1 whose queues do not belong to the node $2. It
+// locks that node's queues against a takeover, like ownedQueueCondition.
+const findUnownedSQL = `/* find_unowned */ SELECT id FROM deliveries WHERE id = ANY($1)
+	AND queue <> ALL(ARRAY(SELECT queue FROM queues WHERE node = $2 FOR KEY SHARE))`
+
+// dropStaleDecisions returns changes without the decisions about deliveries that the node no longer
+// owns. The new owner may have recorded the status "sending" and sent such a message. If the former
+// owner could set the status back, the message would be sent again.
+func (tx *transaction) dropStaleDecisions(
+	ctx context.Context, node uint16, changes []sink.DeliveryChange,
+) ([]sink.DeliveryChange, error) {
+	var ids []message.ID
+	for i := range changes {
+		if isDecision(&changes[i]) {
+			ids = append(ids, changes[i].Record.ID)
+		}
+	}
+	if len(ids) == 0 {
+		return changes, nil
+	}
+
+	isStale := map[message.ID]bool{}
+	err := tx.collectIDs(ctx, isStale, findUnownedSQL, []any{ids, int32(node)})
+	if err != nil || len(isStale) == 0 {
+		return changes, err
+	}
+	return slices.DeleteFunc(slices.Clone(changes), func(c sink.DeliveryChange) bool {
+		return isStale[c.Record.ID]
+	}), nil
+}
+
 // lockBeforeReports returns a batch that locks the messages that can get delivery reports, in
 // ascending order. Otherwise recordChangesTx would lock those with an unexpected status last, and
 // deadlock with a batch of reports that holds one of them and waits for a later message.
@@ -109,6 +152,11 @@ func lockBeforeReports(changes []sink.DeliveryChange) *pgx.Batch {
 
 // RecordChanges implements sink.Queue.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {
+	return s.RecordChangesOf(ctx, s.cfg.Node, changes)
+}
+
+// RecordChangesOf is RecordChanges for the changes of a node, which may have forwarded them.
+func (s *Store) RecordChangesOf(ctx context.Context, node uint16, changes []sink.DeliveryChange) error {
 	latestIndexByID := make(map[message.ID]int, len(changes))
 	for i := range changes {
 		latestIndexByID[changes[i].Record.ID] = i
@@ -120,13 +168,15 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.DeliveryChange
 		}
 		// Overwrite the stored state only if the message's status was pending before this change.
 		// Otherwise merge the change into the stored state. A recipient's state can change without
-		// the status, so it is always merged.
-		if !c.Record.Status.IsPending() || len(c.Record.RecipientStates) > 0 {
+		// the status, so it is always merged. So is the withdrawal of the status "sending", which a
+		// message also has after a later attempt with an unknown outcome.
+		isWithdrawal := c.Record.Status == message.Sending && isDecision(&c)
+		if !c.Record.Status.IsPending() || len(c.Record.RecipientStates) > 0 || isWithdrawal {
 			c = asMergeOnlyChange(c)
 		}
 		latestChanges = append(latestChanges, c)
 	}
-	if err := s.recordOrQuarantineChanges(ctx, latestChanges); err != nil {
+	if err := s.recordOrQuarantineChanges(ctx, node, latestChanges); err != nil {
 		return err
 	}
 	return s.applyEarlyDeliveryReports(ctx, latestChanges)

@@ -44,6 +44,8 @@ func TestStoreScenarios(t *testing.T) {
 		test func(*testing.T, *pgtest.Postgres)
 	}{
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
+		{"former owner keeps the status", testFormerOwnerCannotQueueOrMarkMessage},
+		{"late requeue keeps the attempts", testLateRequeueKeepsNewerAttempt},
 		{"due message after takeover", testDueMessageIsCheckedAfterTakeover},
 		{"due message cannot be checked", testDueMessageWaitsUntilItCanBeChecked},
 		{"batches are shared among accounts", testBatchesAreSharedAmongAccounts},
