@@ -37,6 +37,22 @@ func TestCriticalBacklogDoesNotKeepItsLead(t *testing.T) {
 	}
 }
 
+// Any change to a provider's settings resets its Pacer, but the vendor's queue is as long as before.
+func TestResetKeepsToAnUnchangedRate(t *testing.T) {
+	for rate, want := range map[float64]time.Duration{1: 10*time.Second - TimerSlack, 100: 0} {
+		now := time.Unix(1e9, 0)
+		p := New(Config{NodeCount: func() int { return 1 }}, now)
+		p.Reset(1, false, now)
+		p.Start(&Request{Cost: 10, ReadyAt: now}, now)
+
+		p.Reset(rate, false, now)
+
+		if got := p.Wait(LimitThrottle, &Request{}, now).Delay; got != want {
+			t.Errorf("with the rate %v, the next request waits %v, want %v", rate, got, want)
+		}
+	}
+}
+
 // Between any two requests, a node sends its share, and at most one costly request on credit.
 func TestCostlyRequestsKeepToTheNodesShare(t *testing.T) {
 	const maxCost = 25
