@@ -220,6 +220,10 @@ func (c *checker) indexRequests() {
 		switch candidates := c.possibleSenders(r, copiesOf[key]); {
 		case len(candidates) == 0:
 			c.orphans = append(c.orphans, r)
+			// The reports about a message that has become a second ID settle its original.
+			if original := c.original(r.id); original != nil && c.mayHaveLostKey(r.id) && !r.route.isWebhook() {
+				original.sharedRequests = append(original.sharedRequests, r)
+			}
 		case len(candidates) == 1 && !c.mayHaveLostDeliveries(r) && !c.mayBeOfLostResend(r):
 			candidates[0].requests = append(candidates[0].requests, r)
 		default:
