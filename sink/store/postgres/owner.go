@@ -44,6 +44,7 @@ type ownershipManager struct {
 
 	heartbeatMu     chanLock  // held while a heartbeat's SQL runs; guards the fields below
 	lastHeartbeatAt time.Time // when the last successful heartbeat was sent
+	lastQueueLossAt time.Time // when this process last found its own queue taken over
 	queuesReleased  bool      // set by ReleaseQueues; stops the periodic heartbeats
 	peerQueues      map[sink.QueueID]peerOwnedQueue
 	// pendingTakeovers are the takeovers that this process has begun, but that no heartbeat has found
@@ -293,6 +294,7 @@ func (o *ownershipManager) sendHeartbeatLocked(ctx context.Context, conn *pgx.Co
 		return nil
 	}
 	if len(previous.Queues) > 0 && !slices.Contains(queues, previous.Queues[0]) {
+		o.lastQueueLossAt = time.Now()
 		o.logger.Warn("Another node took over this node's queue after missed heartbeats. This "+
 			"node continues with a new queue.",
 			"queue", previous.Queues[0])
@@ -330,6 +332,12 @@ func (o *ownershipManager) takeOverStaleQueuesLocked(
 		observedPeerQueues[peer.Queue] = peer
 	}
 	o.peerQueues = observedPeerQueues
+
+	// A lost queue must not return while the dispatcher still has copies of its deliveries, which the
+	// other process may have sent.
+	if now.Sub(o.lastQueueLossAt) < failover.QueueLease {
+		return nil
+	}
 
 	for _, peer := range peers {
 		peer = observedPeerQueues[peer.Queue]

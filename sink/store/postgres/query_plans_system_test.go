@@ -255,6 +255,8 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			changes[i] = sink.DeliveryChange{Delivery: &sink.Delivery{Record: batch[i]}, State: state}
 		}
 		changes[1].Delivery.Record.Status = message.Sending
+		changes[2].State = changes[2].Record.State // only the queue's owner may make this change
+		changes[2].State.Status = message.Sending
 		err = f.RecordChanges(ctx, changes)
 		errReport := f.ApplyReports(ctx,
 			[]message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID,

@@ -82,6 +82,9 @@ func (s *Store) recordChangesTx(ctx context.Context, node uint16, changes []sink
 			}
 			for _, r := range records {
 				c := byID[r.ID]
+				if isRepeatedOutcome(&c, &r.State) {
+					continue
+				}
 				r.Destination = c.Record.Destination
 				mergedChanges = append(mergedChanges,
 					newDeliveryChange(r, r.Merge(c.State), c.RetryDelay))
@@ -97,6 +100,19 @@ func (s *Store) recordChangesTx(ctx context.Context, node uint16, changes []sink
 func isDecision(c *sink.DeliveryChange) bool {
 	isSame := func(a, b message.Attempt) bool { return a.At.Equal(b.At) }
 	return c.State.Status.IsPending() && slices.EqualFunc(c.State.Attempts, c.Record.Attempts, isSame)
+}
+
+// isRepeatedOutcome reports whether c schedules a retry after an attempt that is stored already. The
+// retry may have begun since, at another node, and the message would then be queued a second time.
+func isRepeatedOutcome(c *sink.DeliveryChange, stored *message.State) bool {
+	attempts := c.State.Attempts
+	if !c.State.Status.IsPending() || isDecision(c) || len(attempts) == 0 || len(stored.Attempts) < len(attempts) {
+		return false
+	}
+	last := attempts[len(attempts)-1]
+	return slices.ContainsFunc(stored.Attempts, func(a message.Attempt) bool {
+		return a.At.Equal(last.At) && a.Outcome == last.Outcome
+	})
 }
 
 // findUnownedSQL returns those of the deliveries $1 whose queues do not belong to the node $2. It
@@ -168,10 +184,10 @@ func (s *Store) RecordChangesOf(ctx context.Context, node uint16, changes []sink
 		}
 		// Overwrite the stored state only if the message's status was pending before this change.
 		// Otherwise merge the change into the stored state. A recipient's state can change without
-		// the status, so it is always merged. So is the withdrawal of the status "sending", which a
-		// message also has after a later attempt with an unknown outcome.
-		isWithdrawal := c.Record.Status == message.Sending && isDecision(&c)
-		if !c.Record.Status.IsPending() || len(c.Record.RecipientStates) > 0 || isWithdrawal {
+		// the status, so it is always merged. The status "sending" may be that of a later attempt,
+		// so only a final status overwrites it.
+		staysPendingAfterSending := c.Record.Status == message.Sending && c.State.Status.IsPending()
+		if !c.Record.Status.IsPending() || len(c.Record.RecipientStates) > 0 || staysPendingAfterSending {
 			c = asMergeOnlyChange(c)
 		}
 		latestChanges = append(latestChanges, c)

@@ -1,10 +1,13 @@
 package postgres
 
 import (
+	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"forebay/appliance/test/testenv/pgtest"
+	"forebay/raftstate/failover"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -15,7 +18,7 @@ func changeStatus(
 ) ([]sink.DeliveryChange, *sink.Delivery) {
 	changed := *d
 	changed.Record.Status, changed.Record.MaybeSent = status, true // as after a restart
-	changed.Record.Attempts = append(changed.Record.Attempts, attempts...)
+	changed.Record.Attempts = slices.Concat(changed.Record.Attempts, attempts)
 	return []sink.DeliveryChange{{Delivery: d, State: changed.Record.State}}, &changed
 }
 
@@ -82,6 +85,54 @@ func testFormerOwnerCannotQueueOrMarkMessage(t *testing.T, pg *pgtest.Postgres) 
 	b.wantStatusAndAttempts(t, "response lost", inDoubt, message.Sending, 1)
 	b.wantStatusAndAttempts(t, "in flight", inFlight, message.Sending, 0)
 	b.wantStatusAndAttempts(t, "waiting", waiting, message.Queued, 0)
+}
+
+// A node that is cut off before it learns of its commit repeats the outcome until it reaches the
+// database again. By then, the new owner may have made the retry.
+func testRepeatedOutcomeKeepsRetry(t *testing.T, pg *pgtest.Postgres) {
+	url := pg.NewDatabase()
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	a.insert(t, a.gen.webhookRecords(3)...)
+	var sending, queued []*sink.Delivery
+	throttled := message.Attempt{At: time.Now().UTC().Truncate(time.Millisecond), Outcome: "throttled"}
+	for _, d := range a.readyDeliveries(t) {
+		sending = append(sending, a.mustChangeStatus(t, d, message.Sending))
+	}
+	for _, d := range sending[:2] {
+		queued = append(queued, a.mustChangeStatus(t, d, message.Queued, throttled))
+	}
+
+	a.setHeartbeatsStopped(true)
+	b.waitForTakeover(t, sending[0].Queue)
+	b.mustChangeStatus(t, b.mustChangeStatus(t, queued[0], message.Sending), message.Sending, attemptWithLostResponse())
+	b.mustChangeStatus(t, queued[1], message.Sending)
+	for _, d := range sending {
+		a.mustChangeStatus(t, d, message.Queued, throttled)
+	}
+
+	b.wantStatusAndAttempts(t, "response lost", sending[0], message.Sending, 2)
+	b.wantStatusAndAttempts(t, "in flight", sending[1], message.Sending, 1)
+	b.wantStatusAndAttempts(t, "outcome not stored before", sending[2], message.Queued, 1)
+}
+
+// The dispatcher's copies of a lost queue's deliveries are stale, and would be sent again if the
+// queue came back before the dispatcher had noticed the loss.
+func testLostQueueDoesNotReturnAtOnce(t *testing.T, pg *pgtest.Postgres) {
+	url := pg.NewDatabase()
+	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
+	a.insert(t, a.gen.webhookRecords(1)...)
+	queue := a.Ownership().Queues[0]
+	a.setHeartbeatsStopped(true)
+	b.waitForTakeover(t, queue)
+	mustSucceed(t, b.ReleaseQueues(t.Context()))
+
+	a.setHeartbeatsStopped(false)
+	time.Sleep(failover.QueueLease)
+	synctest.Wait()
+	if queues := a.Ownership().Queues; slices.Contains(queues, queue) {
+		t.Errorf("the node has the queues %v, want the lost queue %d to stay away", queues, queue)
+	}
+	a.waitForTakeover(t, queue)
 }
 
 // A node that forwards its writes repeats one that gets no response. The first can then arrive last.

@@ -45,6 +45,8 @@ func TestStoreScenarios(t *testing.T) {
 	}{
 		{"queue takeover", testFrozenNodeQueueIsTakenOver},
 		{"former owner keeps the status", testFormerOwnerCannotQueueOrMarkMessage},
+		{"repeated outcome keeps the retry", testRepeatedOutcomeKeepsRetry},
+		{"lost queue does not return at once", testLostQueueDoesNotReturnAtOnce},
 		{"late requeue keeps the attempts", testLateRequeueKeepsNewerAttempt},
 		{"due message after takeover", testDueMessageIsCheckedAfterTakeover},
 		{"due message cannot be checked", testDueMessageWaitsUntilItCanBeChecked},
