@@ -63,6 +63,12 @@ func RestoreBackup(
 	s, err := decodeSnapshot(backup, compat.Supported())
 	if err == nil {
 		s.Accounts.ApplyPermissions(journaled)
+		for subject, p := range journaled {
+			if provider, ok := subject.Provider(); ok {
+				s.repeatRevocation(provider, p.ReplyURLRevision)
+			}
+		}
+
 		if previousDir != "" {
 			if previous, _ := loadOfflineState(node, previousDir); previous != nil {
 				s.Accounts.ApplyRevocationsFrom(previous.Accounts)
@@ -70,6 +76,9 @@ func RestoreBackup(
 					// Steps that the previous state has taken must not be repeated on its plans.
 					s.upgradeTo(min(previous.Version, compat.Supported().Oldest))
 					s.Accounts.ApplyPermissionsFrom(previous.Accounts)
+					for provider, url := range previous.ReplyURLs {
+						s.repeatRevocation(provider, url.Revision)
+					}
 				}
 				s.Endpoints.ApplyChangesFrom(previous.Endpoints)
 			}

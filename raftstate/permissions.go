@@ -20,6 +20,9 @@ func (a *AccessControl) PermissionsOf(subject account.Subject) account.Permissio
 	m := a.state.fsm
 	m.mu.RLock()
 	defer m.mu.RUnlock()
+	if provider, ok := subject.Provider(); ok {
+		return account.Permissions{ReplyURLRevision: m.ReplyURLs[provider].Revision}
+	}
 	return m.Accounts.PermissionsOf(subject)
 }
 
@@ -53,6 +56,10 @@ func (m *fsm) subjectsOf(cmd any) (subjects []account.Subject) {
 		add(account.PlatformSubject(c.Name))
 	case account.DeletePlatform:
 		add(account.PlatformSubject(c.Name))
+	case setReplyURL:
+		if c.URL.Revision != "" {
+			add(account.ProviderSubject(c.Provider))
+		}
 	case importCommand:
 		for _, o := range c.Objects {
 			switch {

@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"errors"
 	"maps"
+
+	"forebay/wal/compat"
 )
 
 // ReplyURL says which URLs an HTTP provider may pass on replies to. It has no secret. The zero value is
@@ -40,6 +42,18 @@ func (m *fsm) applySetReplyURL(c setReplyURL) any {
 	maps.Copy(urls, m.ReplyURLs)
 	urls[c.Provider] = c.URL
 	return withAccountsLock(m, func() any { m.ReplyURLs = urls; return nil })
+}
+
+// repeatRevocation gives s, the state from a backup, a provider's later revision, unless that is empty. A
+// backup from before format version 5 cannot hold one.
+func (s *state) repeatRevocation(provider, revision string) {
+	if revision == "" || s.Version < compat.V5 {
+		return
+	}
+	if s.ReplyURLs == nil {
+		s.ReplyURLs = map[string]ReplyURL{}
+	}
+	s.ReplyURLs[provider] = ReplyURL{Revision: revision}
 }
 
 // ReplyURLs manages the reply URLs of the providers that take no account settings. Changes need format

@@ -10,7 +10,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Subject names an account, a plan or a platform, as in "plan:basic".
+// Subject names an account, a plan, a platform or a provider, as in "plan:basic".
 type Subject string
 
 // AccountSubject returns an account's subject. The empty ID stands for the platform keys.
@@ -21,6 +21,12 @@ func PlanSubject(name string) Subject { return Subject("plan:" + name) }
 
 // PlatformSubject returns the subject for a result of Platform.Name.
 func PlatformSubject(name string) Subject { return Subject("platform:" + name) }
+
+// ProviderSubject returns a provider's subject.
+func ProviderSubject(name string) Subject { return Subject("provider:" + name) }
+
+// Provider returns the name of the provider, if s is a provider's subject.
+func (s Subject) Provider() (name string, ok bool) { return strings.CutPrefix(string(s), "provider:") }
 
 // Permissions is what a subject may do, without any secret. A restore replaces the backup's
 // permissions with the latest ones, so it need not know which changes were withdrawals. The zero
@@ -36,6 +42,9 @@ type Permissions struct {
 	Plan *Plan `json:"plan,omitzero"`
 
 	Platform *PlatformPermissions `json:"platform,omitzero"`
+
+	// ReplyURLRevision is the revision of a provider's reply URL, which State does not have.
+	ReplyURLRevision string `json:"reply_url_revision,omitzero" since:"5"`
 }
 
 // PlatformPermissions is the part of a Platform that is not secret.

@@ -60,6 +60,7 @@
 // conflict. An entry is written just after its change is committed, so the journal misses a change
 // if every node stops before writing the entry, for example during a database outage.
 //
-// The journal also has the latest account.Permissions of each account, plan and platform. They
-// cause no conflicts, because the restore itself applies them, before the node can send anything.
+// The journal also has the latest account.Permissions of each account, plan, platform and provider.
+// They cause no conflicts, because the restore itself applies them, before the node can send
+// anything.
 package fence

@@ -20,4 +20,7 @@ func TestGoldenFormat(t *testing.T) {
 	golden.Check(t, compat.V2, func(g *golden.File) {
 		g.Shape("journaled permissions", account.Permissions{})
 	})
+	golden.Check(t, compat.V5, func(g *golden.File) {
+		g.Shape("journaled permissions", account.Permissions{})
+	})
 }

@@ -5,15 +5,18 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"forebay/appliance/internal/delivery"
 	"forebay/appliance/internal/erasure"
+	"forebay/appliance/internal/recovery"
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
 	"forebay/appliance/test/testenv"
+	"forebay/appliance/test/testenv/pgtest"
 	"forebay/httpapi/admin"
 )
 
@@ -190,6 +193,43 @@ func (f *replyFixture) revokeReplyURL(provider string) {
 		"POST /providers/"+provider+"/revoke-reply-url", nil)
 	if err != nil || !strings.HasSuffix(resp.ReplyURL, f.replyPath(provider)) {
 		f.t.Fatalf("revoke the reply URL: got %+v, %v", resp, err)
+	}
+}
+
+// The revocation comes from the database if the disk is lost, and otherwise from the replaced data.
+func TestRestoreDoesNotBringBackRevokedReplyURL(t *testing.T) {
+	testenv.SkipIfShort(t)
+	for name, isDiskLost := range map[string]bool{"lost disk": true, "embedded store": false} {
+		t.Run(name, func(t *testing.T) {
+			acceptance.RunOnVirtualTime(t, func(t *testing.T) {
+				store := appliancetest.WithEmbeddedStore
+				if isDiskLost {
+					store = appliancetest.WithPostgres(pgtest.StartPostgres(t).URL())
+				}
+				f := startReplyFixture(t, store)
+				leaked := f.replyPath("twilio")
+				file, cfg := filepath.Join(t.TempDir(), "backup.zip"), f.StartupConfig()
+				f.BackUp(file)
+				f.revokeReplyURL("twilio")
+				current := f.replyPath("twilio")
+				time.Sleep(time.Second)
+				must(t, "stop", f.Stop())
+
+				opts := recovery.RestoreOptions{BackupFile: file, Component: "raft"}
+				if isDiskLost {
+					cfg.DataDir, opts.Component = filepath.Join(t.TempDir(), "data"), ""
+				}
+				_, err := recovery.Restore(t.Context(), cfg, opts)
+				must(t, "restore", err)
+				f.Node = appliancetest.StartWithConfig(t, cfg)
+
+				leakedStatus, _ := f.postTwilio(leaked, "SM1", "Hello")
+				currentStatus, _ := f.postTwilio(current, "SM2", "Hello")
+				if leakedStatus != 403 || currentStatus != 200 {
+					t.Errorf("the leaked URL gets %d and the new one %d, want 403 and 200", leakedStatus, currentStatus)
+				}
+			})
+		})
 	}
 }
 
