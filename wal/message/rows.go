@@ -6,9 +6,18 @@ import "unsafe"
 // should not make an insert of this size wait for the larger ones.
 const MaxExpressRows = 250
 
+// rowsPerReport is the cost of a report, whose insert first finds and changes the reported message,
+// and may add a suppression and callbacks.
+const rowsPerReport = 20
+
 // RowCount returns what inserting the message costs a store: one row, and for an event another for
 // each endpoint. Batches are sized in this unit.
-func (m *Message) RowCount() int { return 1 + len(m.EndpointIDs) }
+func (m *Message) RowCount() int {
+	if m.IsReport() {
+		return rowsPerReport
+	}
+	return 1 + len(m.EndpointIDs)
+}
 
 // PeekRowCount returns Message.RowCount for the output of Message.AppendEncoded, without allocating
 // memory. It returns 1 if b cannot be decoded.
@@ -16,6 +25,10 @@ func PeekRowCount(b []byte) int {
 	c := newDecoder(unsafe.String(unsafe.SliceData(b), len(b)))
 	var m Message
 	m.encodeOrDecodeFieldsBeforeLists(&c)
+	if m.IsReport() {
+		return rowsPerReport
+	}
+
 	endpointCount := 0
 	encodeOrDecodeNumber(&c, &endpointCount, len(c.in))
 	return 1 + endpointCount
