@@ -22,7 +22,7 @@ type DeliveryBacklog struct {
 type deliveryCounters struct {
 	byChannel [message.NumPriorities]backlogCounters
 	byAccount backlogCounters
-	reports   int // see Log.CountReports
+	reports   message.ReportCounts
 }
 
 // backlogCounters has an entry for each name whose count is above zero.
@@ -40,7 +40,10 @@ func (c *deliveryCounters) add(
 ) {
 	m := message.PeekLeadingFields(payload)
 	if m.IsReport() {
-		c.reports += delta
+		c.reports.All += delta
+		if priority == message.Critical {
+			c.reports.Failures += delta
+		}
 	}
 	if m.Channel == message.ChannelArchive || m.Test {
 		return
@@ -79,7 +82,7 @@ func (l *Log) DeliveryBacklogByAccount() map[string]DeliveryBacklog {
 }
 
 // CountReports counts this node's undrained messages of message.ReportsAccount.
-func (l *Log) CountReports() int {
+func (l *Log) CountReports() message.ReportCounts {
 	l.prefetch.mu.Lock()
 	defer l.prefetch.mu.Unlock()
 	return l.prefetch.deliveries.reports

@@ -23,11 +23,11 @@ import (
 )
 
 // Amazon SNS gives up on a report after a minute, and Mailgun never repeats a delivery. While the
-// store is down, each report is therefore appended to the WAL, as a critical message of
+// store is down, each report is therefore appended to the WAL, as a message of
 // message.ReportsAccount. It is replicated, drained and repaired like any other. Whichever node
 // inserts it applies it first, and stores only a tombstone, which keeps its sequence number.
 //
-// Package stops holds the attempts until the nodes' WALs have no reports left.
+// Package stops holds the attempts until the nodes' WALs have no reports left that could stop them.
 
 const (
 	// maxWaitingReports limits the reports in one node's WAL, and so how long they hold up the messages
@@ -58,6 +58,14 @@ type waitingReport struct {
 	err   error // of the last attempt to apply it
 }
 
+// priority lets login codes pass the confirmations, which are most of the reports and stop nobody.
+func (r waitingReport) priority() message.Priority {
+	if (r.Email != nil && r.Email.Failure != nil) || (r.Status != nil && r.Status.Failure != nil) {
+		return message.Critical
+	}
+	return message.High
+}
+
 func newWaitingEmailReport(source string, report email.Report) waitingReport {
 	report.Explanation = sink.SanitizedExcerpt(report.Explanation)
 	return waitingReport{Source: source, Email: &report}
@@ -76,7 +84,7 @@ func (h *Handler) keepInOutage(ctx context.Context, applyErr error, limit int, r
 
 	appending := h.appendingReports.Add(int64(len(reports)))
 	defer h.appendingReports.Add(-int64(len(reports)))
-	if h.cfg.WAL.CountReports()+int(appending) > limit {
+	if h.cfg.WAL.CountReports().All+int(appending) > limit {
 		return applyErr
 	}
 
@@ -88,7 +96,7 @@ func (h *Handler) keepInOutage(ctx context.Context, applyErr error, limit int, r
 		}
 		// A callback counts as none of the messages that clients submit.
 		messages[i] = &message.Message{Account: message.ReportsAccount, Channel: message.ChannelArchive,
-			Priority: message.Critical, IsCallback: true, Body: string(body)}
+			Priority: report.priority(), IsCallback: true, Body: string(body)}
 	}
 
 	// The provider may have given up waiting, and will not try again.

@@ -19,7 +19,9 @@ type reportLog struct {
 	records []message.Record
 }
 
-func (l *reportLog) CountReports() int { return len(l.records) }
+func (l *reportLog) CountReports() message.ReportCounts {
+	return message.ReportCounts{All: len(l.records)}
+}
 
 func (l *reportLog) AppendBatch(_ context.Context, messages []*message.Message, _ []message.Receipt) error {
 	for _, m := range messages {
@@ -49,6 +51,23 @@ func TestReportsThatAccountsCanInventLeaveRoomForTheOthers(t *testing.T) {
 		}
 		if !errors.Is(err, message.ErrUnavailable) || len(log.records) != step.want {
 			t.Errorf("got %v after %d reports, want 503 after %d", err, len(log.records), step.want)
+		}
+	}
+}
+
+func TestOnlyReportsOfFailuresAreCritical(t *testing.T) {
+	h, log, down := newHandlerInOutage(t)
+	failure := &message.Failure{Code: "bounce"}
+	err := h.keepInOutage(t.Context(), down, maxWaitingReports,
+		waitingReport{Email: &email.Report{Failure: failure}}, waitingReport{Status: &message.Report{Failure: failure}},
+		waitingReport{Email: &email.Report{}}, waitingReport{Status: &message.Report{Status: message.Delivered}})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for i, want := range []message.Priority{message.Critical, message.Critical, message.High, message.High} {
+		if got := log.records[i].Priority; got != want {
+			t.Errorf("report %d has the priority %s, want %s", i, got, want)
 		}
 	}
 }

@@ -26,7 +26,7 @@ func (s *Service) Operations() []admin.Operation {
 		}),
 	}, {
 		Route: routeCountReports, Summary: "count the reports that wait for the store",
-		HandleOnNode: admin.NewNodeHandler(func(context.Context, admin.NodeRequest) (int, error) {
+		HandleOnNode: admin.NewNodeHandler(func(context.Context, admin.NodeRequest) (message.ReportCounts, error) {
 			return s.cfg.WAL.CountReports(), nil
 		}),
 	}}

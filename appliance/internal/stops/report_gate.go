@@ -15,7 +15,8 @@ import (
 
 // A complaint that has waited in some node's WAL for the store must take effect before the messages
 // that have waited with it. After each outage, and when it starts, a node therefore asks the others
-// for their reports, and holds its attempts until none has any left.
+// for their reports, and holds its attempts until none has any left. A message that nobody can have
+// received yet waits only for the reports of failures, because no other can stop it.
 
 const (
 	routeCountReports = "NODE /reports/waiting"
@@ -23,8 +24,9 @@ const (
 	// when it returns, or when its follower stores them.
 	countReportsTimeout = 500 * time.Millisecond
 	reportPollInterval  = 50 * time.Millisecond
-	// maxReportStall ends the hold if some report cannot be applied.
-	maxReportStall = 15 * time.Second
+	// maxReportStall ends the hold if some report cannot be applied. A slow store must not end it, so it
+	// is as long as one transaction may take.
+	maxReportStall = 30 * time.Second
 )
 
 var errReportsWaiting = errors.New("reports from the store's outage are being applied")
@@ -60,38 +62,51 @@ func (g *reportGate) observe(upSince time.Time, count int) {
 // AreReportsWaiting reports whether the store is up, but still lacks reports from its last outage.
 // Usually it costs no request.
 func (s *Service) AreReportsWaiting(ctx context.Context) bool {
+	return s.isClosed(ctx, &s.allReports)
+}
+
+func (s *Service) isClosed(ctx context.Context, gate *reportGate) bool {
 	health := s.cfg.Store.Health()
-	if !health.Up || s.reports.isOpen(health.UpSince) {
+	if !health.Up || gate.isOpen(health.UpSince) {
 		return false
 	}
 	_ = s.reportChecks.Do(ctx, "", struct{}{}) // only ctx can fail it
-	return !s.reports.isOpen(health.UpSince)
+	return !gate.isOpen(health.UpSince)
 }
 
-// checkReports opens the gate for the last outage, unless a node has reports.
+// checkReports opens each gate for the last outage, unless a node has such reports.
 func (s *Service) checkReports(ctx context.Context, _ []struct{}) error {
 	upSince := s.cfg.Store.Health().UpSince
-	if s.reports.isOpen(upSince) {
+	if s.allReports.isOpen(upSince) && s.failureReports.isOpen(upSince) {
 		return nil
 	}
 
-	count := s.cfg.WAL.CountReports()
+	counts := s.cfg.WAL.CountReports()
 	if s.cfg.Format.Current() >= compat.V5 {
 		callCtx, cancel := context.WithTimeout(ctx, countReportsTimeout)
 		defer cancel()
 		admin.CallOtherNodes(callCtx, s.cfg.Nodes, admin.NodeRequest{Route: routeCountReports},
-			func(n int, _ error) { count += n })
+			func(other message.ReportCounts, _ error) {
+				counts.All += other.All
+				counts.Failures += other.Failures
+			})
 	}
 
 	if ctx.Err() == nil {
-		s.reports.observe(upSince, count)
+		s.allReports.observe(upSince, counts.All)
+		s.failureReports.observe(upSince, counts.Failures)
 	}
 	return nil
 }
 
 // awaitReports returns nil if the attempt may go on.
 func (s *Service) awaitReports(ctx context.Context, r *message.Record) error {
-	if !s.AreReportsWaiting(ctx) || s.match(r).Cancellation != nil {
+	gate := &s.failureReports
+	if r.HasAttempts() || r.MaybeSent || r.IsFallback {
+		gate = &s.allReports
+	}
+
+	if !s.isClosed(ctx, gate) || s.match(r).Cancellation != nil {
 		return nil
 	}
 	if r.HasAttempts() {
@@ -101,7 +116,7 @@ func (s *Service) awaitReports(ctx context.Context, r *message.Record) error {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	for retry.Sleep(ctx, reportPollInterval) == nil {
-		if !s.AreReportsWaiting(ctx) {
+		if !s.isClosed(ctx, gate) {
 			return nil
 		}
 	}

@@ -1,9 +1,12 @@
 package stops
 
 import (
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"forebay/wal/message"
 )
 
 func TestReportGateStaysClosedOnlyWhileTheReportsGetFewer(t *testing.T) {
@@ -28,4 +31,27 @@ func TestReportGateStaysClosedOnlyWhileTheReportsGetFewer(t *testing.T) {
 			t.Error("the gate is closed without any report")
 		}
 	})
+}
+
+func TestFirstAttemptWaitsOnlyForReportsOfFailures(t *testing.T) {
+	for _, failures := range []int{0, 1} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, true)
+			f.waitingReports = message.ReportCounts{All: 1000, Failures: failures}
+			first := f.newSMS("ann", phone)
+			retry, inDoubt, fallback := first, first, first
+			retry.Attempts = make([]message.Attempt, 1)
+			inDoubt.MaybeSent = true
+			fallback.IsFallback = true
+
+			for name, r := range map[string]*message.Record{
+				"first": &first, "retry": &retry, "in doubt": &inDoubt, "fallback": &fallback,
+			} {
+				_, err := f.BeforeAttempt(t.Context(), r)
+				if waits := errors.Is(err, errReportsWaiting); waits != (r != &first || failures > 0) {
+					t.Errorf("%s with %d failures: got the error %v", name, failures, err)
+				}
+			}
+		})
+	}
 }

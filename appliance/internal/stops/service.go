@@ -67,7 +67,7 @@ type Config struct {
 type WAL interface {
 	// LastAcceptedID returns zero if the node has never accepted a message.
 	LastAcceptedID() message.ID
-	CountReports() int
+	CountReports() message.ReportCounts
 }
 
 // Channels is implemented by delivery.Router.
@@ -96,8 +96,9 @@ type Service struct {
 	unrecorded backlog // stops that are in the store, and wait for a quorum or for room
 	unstored   backlog // open STOPs that are in neither the journal nor the store
 
-	reports      reportGate
-	reportChecks *coalesce.Batcher[struct{}]
+	allReports     reportGate
+	failureReports reportGate
+	reportChecks   *coalesce.Batcher[struct{}]
 
 	optOutLookups *coalesce.Batcher[*optOutLookup]
 	acceptances   chan sink.OptIn // see OnDeliveryOutcomes

@@ -91,9 +91,10 @@ func (s *testStore) CountSuppressions(ctx context.Context, account string) (coun
 // names it contains, such as "a" and "b" for the account "ab".
 type fixture struct {
 	*Service
-	t          *testing.T
-	store      *testStore
-	hasJournal bool
+	t              *testing.T
+	store          *testStore
+	hasJournal     bool
+	waitingReports message.ReportCounts
 
 	mu       sync.Mutex
 	lastID   message.ID
@@ -114,7 +115,7 @@ func (*fixture) Call(context.Context, uint16, []byte) ([]byte, error) {
 
 func (f *fixture) LastAcceptedID() message.ID { return f.lastID }
 
-func (f *fixture) CountReports() int { return 0 }
+func (f *fixture) CountReports() message.ReportCounts { return f.waitingReports }
 
 func (f *fixture) CanSendFromNumber(string, string) bool { return false }
 
