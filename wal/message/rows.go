@@ -11,7 +11,7 @@ const MaxExpressRows = 250
 const rowsPerReport = 20
 
 // RowCount returns what inserting the message costs a store: one row, and for an event another for
-// each endpoint. Batches are sized in this unit.
+// each endpoint. A report has rowsPerReport. Batches are sized in this unit.
 func (m *Message) RowCount() int {
 	if m.IsReport() {
 		return rowsPerReport

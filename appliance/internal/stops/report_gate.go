@@ -15,8 +15,8 @@ import (
 
 // A complaint that has waited in some node's WAL for the store must take effect before the messages
 // that have waited with it. After each outage, and when it starts, a node therefore asks the others
-// for their reports, and holds its attempts until none has any left. A message that nobody can have
-// received yet waits only for the reports of failures, because no other can stop it.
+// for their reports, and holds its attempts until none has any left. The attempt for a message that nobody
+// can have received yet waits only for the reports of failures, because no other can stop it.
 
 const (
 	routeCountReports = "NODE /reports/waiting"
