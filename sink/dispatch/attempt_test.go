@@ -43,3 +43,16 @@ func TestAttemptsArePickedOnlyAsFastAsTheyRun(t *testing.T) {
 		t.Errorf("%d attempts were picked, want %d", picked, maxStartingAttempts)
 	}
 }
+
+// A store ignores a former owner's change unless it adds an attempt. The message would stay "sending".
+func TestMoveToFallbackAddsItsAttempt(t *testing.T) {
+	stored := &sink.Delivery{Record: message.Record{Destination: "main"}}
+	refused := newQueuedStatusChange(stored)
+	refused.State.Attempts = []message.Attempt{{Number: 1, Outcome: sink.OutcomeTemporaryFailure.String()}}
+
+	moved := moveRetryToFallback(refused, &sink.DeliveryError{}, "spare")
+
+	if before, after := len(moved.Record.Attempts), len(moved.State.Attempts); before != 0 || after != 1 {
+		t.Errorf("the change goes from %d to %d attempts, want from 0 to 1", before, after)
+	}
+}
