@@ -176,3 +176,25 @@ func (c *checker) mayHaveLostDeliveries(r vendorRequest) bool {
 func (c *checker) mayBeLost(s setting, p period) bool {
 	return slices.Contains(suppressionSettings, s.name) && c.failovers.anyOverlaps(p.start, p.end)
 }
+
+// mayBeErasedBeforeFailover reports whether a failover may have lost a change to an address's entries
+// that an erasure has since removed from the journal.
+func (c *checker) mayBeErasedBeforeFailover(address string, change period) bool {
+	for _, lost := range filter(c.failovers, change.overlaps) {
+		for _, e := range c.swarm.erasures {
+			if e.address == address && e.overlaps(period{change.start, lost.end}) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayPrecedeRepair reports whether a failover may have lost a report's message, and the report may have
+// arrived before that was stored again.
+func (c *checker) mayPrecedeRepair(r deliveryReport) bool {
+	return c.faults.anyOverlaps(r.start, r.start) &&
+		slices.ContainsFunc(c.submissionsOf[r.message.submittedAs()], func(s submissionAttempt) bool {
+			return c.failovers.anyOverlaps(s.start, r.start)
+		})
+}

@@ -367,7 +367,8 @@ func (c *checker) indexChanges() {
 			slices.ContainsFunc(c.swarm.keywords(), func(k reply) bool {
 				return k.text == "STOP" && k.entry(s.owner) == s && k.start.Before(p.end) && c.mayBeOpenStop(k)
 			})
-		if isCertain = isCertain && !mayStayOpen; isCertain {
+		mayBeForgotten := value != on && c.mayBeErasedBeforeFailover(s.address, p)
+		if isCertain = isCertain && !mayStayOpen && !mayBeForgotten; isCertain {
 			c.changesOf[s] = append(c.changesOf[s], indexedChange{settingChange{p, s, value, true}, true})
 		}
 
@@ -411,7 +412,7 @@ func (c *checker) indexChanges() {
 		case report.status == reportUnsubscribed:
 			addStop(report.period, entry, on, !c.mayBeErased(m))
 		default:
-			add(report.period, entry, on, !c.mayBeErased(m))
+			add(report.period, entry, on, !c.mayBeErased(m) && !c.mayPrecedeRepair(report))
 			if outage, hasWaited := c.findOutageOf(report); hasWaited && !c.mayBeErased(m) {
 				c.changesOf[entry] = append(c.changesOf[entry], // before any message that has waited with it
 					indexedChange{settingChange{period{report.start, outage.end}, entry, on, true}, true})
