@@ -255,9 +255,8 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			changes[i] = sink.DeliveryChange{Delivery: &sink.Delivery{Record: batch[i]}, State: state}
 		}
 		changes[1].Delivery.Record.Status = message.Sending
-		changes[2].State = changes[2].Record.State // only the queue's owner may make this change
-		changes[2].State.Status = message.Sending
-		err = f.RecordChanges(ctx, changes)
+		sending, _ := changeStatus(changes[1].Delivery, message.Sending) // checks the queue's owner
+		err = errors.Join(f.RecordChanges(ctx, sending), f.RecordChanges(ctx, changes))
 		errReport := f.ApplyReports(ctx,
 			[]message.Report{{Channel: message.ChannelWebhook, ProviderID: changes[1].State.ProviderID,
 				Status: message.Delivered, At: time.Now()},
