@@ -17,6 +17,7 @@
 //	static/app.js         entry point; chart history
 //	static/router.js      switching between the views
 //	static/feed.js        live status over server-sent events
+//	static/latest.js      requests that later ones supersede
 //	static/admin.js       login and admin API client
 //	static/health.js      health headline and alert titles
 //	static/deliveries.js  sent, failed and waiting messages by channel
@@ -35,8 +36,8 @@
 // # Portal
 //
 // The portal is served at /portal/ on the public listener. It uses only /v1, and authenticates with
-// the API key from its link. It shares dom.js, format.js, timeline.js and shared.css with the
-// status page.
+// the API key from its link. It shares dom.js, format.js, latest.js, timeline.js and shared.css
+// with the status page.
 //
 //	portal.go             PortalHandler
 //	settings.go           configuration and its validation

@@ -15,7 +15,10 @@ import (
 var portalFiles embed.FS
 
 // sharedAssets are the status page's files that the portal also uses.
-var sharedAssets = []string{"static/dom.js", "static/format.js", "static/timeline.js", "static/shared.css"}
+var sharedAssets = []string{
+	"static/dom.js", "static/format.js", "static/latest.js", "static/timeline.js",
+	"static/shared.css",
+}
 
 // logoCSP prevents scripts in an SVG logo from running if the logo's URL is opened directly.
 const logoCSP = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; sandbox"
