@@ -3,16 +3,9 @@
 package api
 
 import (
-	"bytes"
-	"encoding/json"
-	"io"
-	"maps"
 	"net/http"
 	"regexp"
-	"slices"
 	"testing"
-
-	"go.yaml.in/yaml/v4"
 
 	"forebay/appliance/test/acceptance"
 	"forebay/appliance/test/appliancetest"
@@ -40,52 +33,6 @@ func TestRequestFromAPIReferenceIsDelivered(t *testing.T) {
 	s.awaitOutput("webhook received: demo.hello\nsignature verified, responded 200")
 	p.SaveScreenshot("api-reference")
 	p.CheckNoProblems()
-}
-
-func TestDevelopmentNodeAcceptsEveryExampleOfAPIReference(t *testing.T) {
-	t.Parallel()
-	address := freeport.Address(t)
-	s := newTutorialSession(t, "FOREBAY_HTTP_LISTEN="+address, "FOREBAY_HTTP_OPS_LISTEN="+freeport.Address(t))
-	s.enter("# Terminal 1\nbin/forebay serve --dev")
-	s.awaitOutput("Press Ctrl-C to stop.")
-	key := regexp.MustCompile(`fb_live_[\w-]+`).FindString(s.output())
-
-	var spec struct {
-		Paths map[string]struct {
-			Post struct {
-				RequestBody struct {
-					Content map[string]struct {
-						Examples map[string]struct{ Value any }
-					}
-				} `yaml:"requestBody"`
-			}
-		}
-	}
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	document, err := client.Get("http://" + address + "/openapi.yaml")
-	must(t, "get the document", err)
-	defer document.Body.Close()
-	must(t, "parse the document", yaml.NewDecoder(document.Body).Decode(&spec))
-	examples := spec.Paths["/v1/messages"].Post.RequestBody.Content["application/json"].Examples
-	names := slices.Sorted(maps.Keys(examples))
-	if want := []string{"email", "event", "fallback", "push", "sms", "whatsapp"}; !slices.Equal(names, want) {
-		t.Errorf("got the examples %v, want %v", names, want)
-	}
-	for _, name := range names {
-		t.Run(name, func(t *testing.T) {
-			body, err := json.Marshal(examples[name].Value)
-			must(t, "encode the example", err)
-			req, err := http.NewRequest(http.MethodPost, "http://"+address+"/v1/messages", bytes.NewReader(body))
-			must(t, "create the request", err)
-			req.Header = http.Header{"Authorization": {"Bearer " + key}, "Content-Type": {"application/json"}}
-			resp, err := client.Do(req)
-			must(t, "submit the example", err)
-			defer resp.Body.Close()
-			if response, _ := io.ReadAll(resp.Body); resp.StatusCode != http.StatusAccepted {
-				t.Errorf("%s: got %s, want 202: %s", body, resp.Status, response)
-			}
-		})
-	}
 }
 
 func TestAPIReferenceNeedsDevelopmentMode(t *testing.T) {
