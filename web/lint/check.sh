@@ -15,7 +15,7 @@ eslint --config $tools/eslint.config.js --max-warnings 0 "${files[@]}"
 
 # With checkJs, TypeScript would also check the files that these import. Null checks are off, because
 # dom.js looks up elements by IDs that the pages always have.
-mapfile -t files < <(list_files web/static web/portal)
+mapfile -t files < <(list_files web/static web/portal web/docs)
 if grep -Lx '// @ts-check' "${files[@]}" | sed 's,$,: add the line "// @ts-check",' | grep .; then
 	exit 1
 fi
