@@ -49,6 +49,21 @@ func TestSanitizeText(t *testing.T) {
 	}
 }
 
+func TestTerminalGetsInvisibleCharactersThatScriptsNeed(t *testing.T) {
+	const flagOfWales = "🏴\U000e0067\U000e0062\U000e0077\U000e006c\U000e0073\U000e007f"
+	for _, text := range []string{"山田\u3000太郎", "שלום!\u200f", "C++\u200e", "\u061c١-٢", "ร้าน\u200bค้า", flagOfWales} {
+		if got := sanitizeText(text); got != text {
+			t.Errorf("got %+q, want %+q", got, text)
+		}
+	}
+	// An embedding, an override or an isolate that is left open would reorder the rest of the row.
+	for _, r := range "\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069\u2028\u2029\u009b" {
+		if got := sanitizeText(string(r)); got != "�" {
+			t.Errorf("%U: got %+q, want U+FFFD", r, got)
+		}
+	}
+}
+
 // Confirmation prompts must appear only on terminals. In particular, /dev/null must not count as a
 // terminal, because it is the standard input of services and cron jobs.
 func TestIsTerminal(t *testing.T) {

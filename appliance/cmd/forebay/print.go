@@ -292,9 +292,18 @@ func printRow(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// isVisible reports whether a terminal may get r. That includes the zero-width joiner and
-// non-joiner, which emoji sequences and scripts such as Persian need.
-func isVisible(r rune) bool { return unicode.IsGraphic(r) || unicode.Is(unicode.Join_Control, r) }
+// isVisible reports whether a terminal may get r. That includes the characters without a glyph that
+// scripts and emoji need. It excludes the embeddings, overrides and isolates of the writing
+// direction, because one that is left open reorders the rest of the line.
+func isVisible(r rune) bool {
+	const (
+		zeroWidthSpace    = '\u200b' // separates words in Thai and Khmer
+		directionMarks    = "\u061c\u200e\u200f"
+		firstTag, lastTag = '\U000e0020', '\U000e007f' // spell the region of a flag
+	)
+	return unicode.IsGraphic(r) || unicode.Is(unicode.Join_Control, r) || r == zeroWidthSpace ||
+		strings.ContainsRune(directionMarks, r) || (r >= firstTag && r <= lastTag)
+}
 
 // sanitizeText replaces control characters and other invisible characters with U+FFFD.
 func sanitizeText(s string) string {
