@@ -330,7 +330,8 @@ func TestImportRejectsEndpointThatAnotherAccountHas(t *testing.T) {
 
 func TestDescriptionMayHaveAnyCharactersButControls(t *testing.T) {
 	for text, wantValid := range map[string]bool{
-		"山田\u3000太郎": true, "علی\u200cرضا": true, "a\nb": false,
+		"山田\u3000太郎": true, "علی\u200cرضا": true, "Dr.\u00a0Meier": true, "👩\u200d💻": true,
+		"a\nb": false, "a\x1b": false, "a\u2028b": false, "a\u2029b": false, "a\u202eb": false,
 	} {
 		if fields := (Update{Description: &text}).invalidFields(); (len(fields) == 0) != wantValid {
 			t.Errorf("%q: got %v, want valid: %v", text, fields, wantValid)
