@@ -14,6 +14,7 @@
 // All of its URLs are relative, so a proxy may serve it under a path prefix.
 //
 //	embed.go              Handler, caching and security headers
+//	status.d.ts           types of the status, for the type check
 //	static/app.js         entry point; chart history
 //	static/router.js      switching between the views
 //	static/feed.js        live status over server-sent events
@@ -23,7 +24,15 @@
 //	static/deliveries.js  sent, failed and waiting messages by channel
 //	static/accounts.js    usage and problems of each account
 //	static/account.js     page of one account
-//	static/sections.js    alerts, pipeline, cluster nodes and component panels
+//	static/alerts.js      alerts below the headline
+//	static/nodes.js       table of the cluster's nodes
+//	static/pipeline.js    the node's stages; panels for intake, WAL and store
+//	static/pressure.js    panel for resource pressure
+//	static/providers.js   panel for providers
+//	static/breakers.js    panel for circuit breakers
+//	static/limiter.js     panel for rate limits
+//	static/config.js      panel for the configuration
+//	static/audit.js       audit log
 //	static/chart.js       time series charts
 //	static/endpoints.js   failing webhook receivers, endpoints and accounts
 //	static/shortlist.js   lists that show the worst few items and count the others

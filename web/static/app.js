@@ -12,7 +12,15 @@ import { showAccount } from "./account.js";
 import { AccountsView } from "./accounts.js";
 import { renderDeliveries } from "./deliveries.js";
 import { Router } from "./router.js";
-import * as sections from "./sections.js";
+import { renderAlertAccount, renderAlerts } from "./alerts.js";
+import { initAuditLog } from "./audit.js";
+import { renderBreakers } from "./breakers.js";
+import { renderConfig } from "./config.js";
+import { renderLimiter } from "./limiter.js";
+import { renderNodes } from "./nodes.js";
+import { renderBacklog, renderIntake, renderPipeline, renderStore } from "./pipeline.js";
+import { renderPressure } from "./pressure.js";
+import { renderProviders } from "./providers.js";
 
 const historySeconds = 3600;
 let latestStatus;
@@ -31,7 +39,7 @@ const admin = new AdminClient(() => {
   messagesView.show();
   setAttr($("audit-log-details"), "hidden", !admin.isAllowed("GET /audit-log"));
 });
-sections.initAuditLog(admin);
+initAuditLog(admin);
 const endpointsPanel = new EndpointsPanel(admin);
 const router = new Router(() => {
   accountsView.show();
@@ -178,7 +186,7 @@ function renderHealth() {
   setText($("health-technical"), health.technical);
 
   setTextWithCode($("remediation-text"), health.remediation);
-  sections.renderAlertAccount($("health-account"), health.alert);
+  renderAlertAccount($("health-account"), health.alert);
   admin.bindAlertButton($("remediation-action"), health.alert);
   setText($("remediation-title"), health.remediationTitle ?? "What to do");
   setAttr($("remediation"), "class", "banner " + health.state);
@@ -242,18 +250,18 @@ function render() {
     "Waiting" + (uncounted ? " (incomplete)" : estimated ? " (estimated)" : ""),
   );
 
-  sections.renderAlerts(status, admin);
-  sections.renderPipeline(status);
-  sections.renderBacklog(status);
-  sections.renderPressure(status);
-  sections.renderStore(status);
-  sections.renderIntake(status);
-  sections.renderProviders(status);
-  sections.renderBreakers(status, admin);
-  sections.renderLimiter(status);
-  sections.renderNodes(status);
+  renderAlerts(status, admin);
+  renderPipeline(status);
+  renderBacklog(status);
+  renderPressure(status);
+  renderStore(status);
+  renderIntake(status);
+  renderProviders(status);
+  renderBreakers(status, admin);
+  renderLimiter(status);
+  renderNodes(status);
   endpointsPanel.render(status);
-  sections.renderConfig(status, admin);
+  renderConfig(status, admin);
 }
 
 const feed = new Feed({
