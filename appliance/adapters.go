@@ -15,7 +15,6 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
-	"forebay/raftstate/limiter"
 	"forebay/raftstate/rejection"
 	"forebay/raftstate/roster"
 	"forebay/raftstate/secret"
@@ -169,8 +168,8 @@ func (s accountSource) Exists(id message.AccountID) bool {
 	return plan != nil
 }
 
-func (s accountSource) ListBusiest() []limiter.AccountTraffic {
-	return s.node.limiter.TopAccounts(monitor.MaxListedAccounts)
+func (s accountSource) Period(length time.Duration) monitor.Period {
+	return s.node.coverage.Period(length, s.node.cluster.Members.List())
 }
 
 func (s accountSource) ListUnhealthyEndpoints() []*endpoint.Endpoint {
@@ -181,17 +180,19 @@ func (s accountSource) ListUnhealthyEndpoints() []*endpoint.Endpoint {
 func (s accountSource) CountOnNode() monitor.NodeAccountCounts {
 	backlog := s.node.delivery.StoreBacklogByAccount()
 	backlog.WAL = waitingInWAL(s.node.wal.DeliveryBacklogByAccount())
-	return monitor.NodeAccountCounts{Backlog: backlog, RateLimited: s.node.api.RateLimitCounts()}
+	return monitor.NodeAccountCounts{Backlog: backlog, RateLimited: s.node.api.RateLimitCounts(),
+		Accepted: s.node.limiter.CountTraffic()}
 }
 
 func (s accountSource) PlanUsage(ctx context.Context, id message.AccountID) monitor.PlanUsage {
 	view, _ := s.node.limiter.AccountUsage(ctx, id) // empty if the account has just been deleted
 	acct, _ := s.node.cluster.Access.AccountAndPlan(string(id))
 	usage := monitor.PlanUsage{Plan: view.Plan, Suspended: acct.Suspended,
-		RateUsed: view.SpentTokens, RateLimit: view.RequestsPerMinute}
+		RateLimit: s.node.limiter.ClusterRateLimit(string(id)), WindowSeconds: view.WindowSeconds}
 	for _, p := range view.Quotas {
-		usage.Quotas = append(usage.Quotas,
-			monitor.QuotaUsage{Period: p.Name, Used: s.node.limiter.QuotaUsed(p), Limit: p.Limit})
+		quota := monitor.QuotaUsage{Period: p.Name, Limit: p.Limit}
+		quota.Used, quota.IsPartial = s.node.limiter.QuotaUsed(p)
+		usage.Quotas = append(usage.Quotas, quota)
 	}
 	return usage
 }

@@ -85,11 +85,6 @@ func (l *Limits) Usage(id string, limits limiter.Limits) limiter.AccountUsageSum
 	return readState(l.state, func(m *fsm) limiter.AccountUsageSummary { return m.Limiter.Usage(id, limits) })
 }
 
-// TopAccounts lists the n accounts with the most messages in the current rate limit window.
-func (l *Limits) TopAccounts(n int) []limiter.AccountTraffic {
-	return l.state.cloneForScan().Limiter.TopAccounts(n)
-}
-
 // AccountsWithExpiredLeases lists the accounts whose rate limit lease on the given node has expired
 // since expiredAfterMillis. It also returns the current time. Both expiredAfterMillis and now are
 // in cluster time, in milliseconds.

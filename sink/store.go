@@ -283,6 +283,8 @@ type Health struct {
 	// WaitingForCluster means that Up is false only because this node needs its cluster in order to
 	// use the database. Nothing is known to be wrong with the database.
 	WaitingForCluster bool
+	// ReadOnly means that the database responds, but is down because it accepts no writes.
+	ReadOnly bool
 	// Importing means that the database is reachable, but does not have all messages of an embedded
 	// store yet. If Up is false, that is the reason.
 	Importing bool

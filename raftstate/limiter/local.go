@@ -110,13 +110,6 @@ func (l *LocalServer) Usage(account string, limits Limits) AccountUsageSummary {
 	return l.state.Usage(account, limits)
 }
 
-// TopAccounts is like State.TopAccounts, for the messages that this node has accepted.
-func (l *LocalServer) TopAccounts(n int) []AccountTraffic {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.state.TopAccounts(n)
-}
-
 // recordSpentTokens counts n tokens as spent by the account. It is used for tokens that a node
 // leased from a State other than s.
 func (s *State) recordSpentTokens(account string, n int64, l Limits) {

@@ -1,10 +1,5 @@
 package limiter
 
-import (
-	"cmp"
-	"slices"
-)
-
 // AccountUsageSummary summarizes an account's usage and the leases of each node.
 type AccountUsageSummary struct {
 	SpentTokens  int64 // tokens that nodes have reported as spent in the rate limit window
@@ -70,6 +65,9 @@ type Status struct {
 	CommandsPerSecond float64          `json:"commands_per_second"`
 	RejectionCount    uint64           `json:"limited"`      // rejections since the node started
 	TopAccounts       []AccountTraffic `json:"top_accounts"` // busiest first
+	// AreTopAccountsPartial means that the counts in TopAccounts are lower bounds.
+	AreTopAccountsPartial bool    `json:"top_accounts_partial,omitzero"`
+	WindowSeconds         float64 `json:"window_seconds"` // the length of the rate limit window
 }
 
 // Status returns the number of accounts that this node tracks (TrackedAccounts) and the number of
@@ -85,38 +83,10 @@ func (c *Client) Status() (status Status) {
 	return status
 }
 
-// AccountTraffic describes the traffic of one account in the result of TopAccounts. TopAccounts
-// does not set Plan and Limit; its caller fills them in.
+// AccountTraffic describes the traffic of one account on all nodes.
 type AccountTraffic struct {
 	Account          string `json:"account"`
 	Plan             string `json:"plan"`
 	MessagesInWindow int64  `json:"rate"`  // messages in the rate limit window
 	Limit            int64  `json:"limit"` // messages allowed in the window, cluster-wide
-}
-
-// TopAccounts returns the n accounts with the most messages in the current rate limit window,
-// busiest first.
-func (s *State) TopAccounts(n int) []AccountTraffic {
-	var topAccounts []AccountTraffic
-	for account, u := range s.UsageByAccount.All() {
-		if u.Limits.WindowMillis > 0 || (len(topAccounts) == n &&
-			(n == 0 || u.TotalSpentTokens < topAccounts[n-1].MessagesInWindow)) {
-			// Nearly all accounts are skipped here, which avoids the more expensive search below.
-			continue
-		}
-		u = u.clone()
-		u.advanceTo(s.Now, s.WindowMillis, u.Limits)
-		candidate := AccountTraffic{Account: account, MessagesInWindow: u.TotalSpentTokens}
-		i, _ := slices.BinarySearchFunc(topAccounts, candidate, func(x, y AccountTraffic) int {
-			return cmp.Or(
-				cmp.Compare(y.MessagesInWindow, x.MessagesInWindow),
-				cmp.Compare(x.Account, y.Account),
-			)
-		})
-		if i < n {
-			topAccounts = slices.Insert(topAccounts, i, candidate)
-			topAccounts = topAccounts[:min(len(topAccounts), n)]
-		}
-	}
-	return topAccounts
 }

@@ -151,6 +151,7 @@ func printStatus(w io.Writer, s monitor.Status) {
 
 	printAlerts(w, s.Alerts, false)
 	printAlerts(w, s.SilencedAlerts, true)
+	printFailingProviders(w, s.FailingProviders)
 	printDeliveries(w, s.Deliveries)
 	printFailingCustomers(w, &s)
 
@@ -230,6 +231,8 @@ func printAlerts(w io.Writer, alerts []monitor.Alert, areSilenced bool) {
 				omitted = append(omitted, a.Subject)
 			case areSilenced:
 				printRow(w, "silenced", title+": "+a.Summary)
+			case a.HasEnded:
+				printRow(w, "just ended", title+": "+a.Summary)
 			default:
 				printRow(w, a.Severity, title+", since "+formatLocalTime(a.Since)+": "+a.Summary)
 				printRow(w, "", "→ "+a.Remediation)
@@ -239,6 +242,16 @@ func printAlerts(w io.Writer, alerts []monitor.Alert, areSilenced bool) {
 			printRow(w, "", "also "+name+": "+monitor.JoinFirstNames(omitted)+
 				"; see `forebay status --output json`")
 		}
+	}
+}
+
+func printFailingProviders(w io.Writer, providers []roster.FailingProvider) {
+	for _, p := range providers[:min(len(providers), maxPrintedProblems)] {
+		printRow(w, "failing", fmt.Sprintf("provider %s: no message has arrived since %s; %s",
+			p.Provider, formatLocalTime(p.Since), p.Cause))
+	}
+	if omitted := len(providers) - maxPrintedProblems; omitted > 0 {
+		printRow(w, "", fmt.Sprintf("and %d more; see `forebay status --output json`", omitted))
 	}
 }
 
@@ -311,9 +324,12 @@ func isProviderFailing(c *dispatch.ChannelStats, s *monitor.Status) bool {
 }
 
 func areMessagesRejected(provider string, s *monitor.Status) bool {
-	return slices.ContainsFunc(slices.Concat(s.Alerts, s.SilencedAlerts), func(a monitor.Alert) bool {
-		return a.Name == "messages_rejected" && a.Subject == provider
-	})
+	isListed := func(p roster.FailingProvider) bool { return p.Provider == provider }
+	isAlert := func(a monitor.Alert) bool {
+		return a.Name == "messages_rejected" && a.Subject == provider && !a.HasEnded
+	}
+	return slices.ContainsFunc(s.FailingProviders, isListed) ||
+		slices.ContainsFunc(slices.Concat(s.Alerts, s.SilencedAlerts), isAlert)
 }
 
 // ownBreaker returns the breaker of a provider as a whole. ChannelStats.BreakerState cannot tell
@@ -329,37 +345,41 @@ func ownBreaker(provider string, s *monitor.Status) breaker.Status {
 
 func printProvider(w io.Writer, c *dispatch.ChannelStats, s *monitor.Status) {
 	printRow(w, c.Name, fmt.Sprintf("%.0f/s, %s; %d queued, %d in flight, %d deferred; "+
-		"all nodes, last hour: %d sent, %d failed", c.SendRate, formatProviderState(c, s),
-		c.QueuedCount, c.InFlightCount, c.DeferredCount, c.SentCount, c.FailedCount))
+		"all nodes, last hour: %s sent, %s failed", c.SendRate, formatProviderState(c, s),
+		c.QueuedCount, c.InFlightCount, c.DeferredCount,
+		formatCountIn(s.Deliveries.Hour, c.SentCount), formatCountIn(s.Deliveries.Hour, c.FailedCount)))
 }
 
 // printDeliveries prints the cluster's deliveries: the total, each channel and each priority.
 func printDeliveries(w io.Writer, d monitor.Deliveries) {
-	printRow(w, "deliveries", formatDeliveries(d.Total, d.Accuracy))
+	printRow(w, "deliveries", formatDeliveries(d.Total, &d))
 	for _, c := range d.Channels {
-		printRow(w, "", c.Name+": "+formatDeliveries(c, d.Accuracy))
+		printRow(w, "", c.Name+": "+formatDeliveries(c, &d))
 	}
 	for _, p := range d.Priorities {
 		if p.LastHour.Sent > 0 && p.LastHour.Sent < d.Total.LastHour.Sent {
-			printRow(w, "", p.Name+" priority, "+formatLastHour(p.LastHour))
+			printRow(w, "", p.Name+" priority, "+formatLastHour(p.LastHour, d.Hour))
 		}
 	}
 	if hour := d.Callbacks.LastHour; hour.Sent+hour.Failed > 0 {
-		printRow(w, "callbacks", formatLastHour(hour))
+		printRow(w, "callbacks", formatLastHour(hour, d.Hour))
 	}
 	if len(d.Uncounted) > 0 {
 		printRow(w, "", "cannot count the messages of "+strings.Join(d.Uncounted, " and "))
 	}
+	for _, node := range d.Hour.UncountedNodes {
+		printRow(w, "", fmt.Sprintf("node %d's counts are missing for some of the hour", node))
+	}
 }
 
-func formatDeliveries(c monitor.ChannelDeliveries, accuracy monitor.Accuracy) string {
+func formatDeliveries(c monitor.ChannelDeliveries, d *monitor.Deliveries) string {
 	text := fmt.Sprint(c.Waiting.Count, " waiting")
-	switch isPartial := len(accuracy.Uncounted) > 0; {
-	case c.Waiting.Count == 0 && (isPartial || accuracy.Estimated):
+	switch isPartial := len(d.Uncounted) > 0; {
+	case c.Waiting.Count == 0 && (isPartial || d.Estimated):
 		text = "unknown number waiting"
 	case isPartial:
 		text = "at least " + text
-	case accuracy.Estimated:
+	case d.Estimated:
 		text = "about " + text
 	}
 	if c.Waiting.OldestSeconds > 0 {
@@ -368,15 +388,22 @@ func formatDeliveries(c monitor.ChannelDeliveries, accuracy monitor.Accuracy) st
 	if c.Waiting.Scheduled > 0 {
 		text += fmt.Sprintf(", %d scheduled", c.Waiting.Scheduled)
 	}
-	return text + "; " + formatLastHour(c.LastHour)
+	return text + "; " + formatLastHour(c.LastHour, d.Hour)
 }
 
-func formatLastHour(hour monitor.OutcomeSummary) string {
-	text := fmt.Sprintf("last hour: %d sent", hour.Sent)
+func formatCountIn(period monitor.Period, count int) string {
+	if period.IsPartial() {
+		return fmt.Sprint("at least ", count)
+	}
+	return fmt.Sprint(count)
+}
+
+func formatLastHour(hour monitor.OutcomeSummary, period monitor.Period) string {
+	text := "last hour: " + formatCountIn(period, hour.Sent) + " sent"
 	if times := hour.TimeToSend; times.P99 > 0 {
 		text += fmt.Sprintf(" (p50 %s, p99 %s)", formatSeconds(times.P50), formatSeconds(times.P99))
 	}
-	return text + fmt.Sprintf(", %d failed", hour.Failed)
+	return text + ", " + formatCountIn(period, hour.Failed) + " failed"
 }
 
 func formatLastVerification(l *monitor.WALStatus) string {
@@ -404,10 +431,14 @@ func formatStoreState(s *monitor.StoreStatus) string {
 	if s.WaitingForCluster {
 		state = "waiting for the cluster"
 	} else if !s.Up {
-		state = "DOWN: " + s.DownReason
-		if s.DownSince != nil {
-			state = "DOWN since " + formatLocalTime(*s.DownSince) + ": " + s.DownReason
+		state = "DOWN"
+		if s.ReadOnly {
+			state = "READ-ONLY"
 		}
+		if s.DownSince != nil {
+			state += " since " + formatLocalTime(*s.DownSince)
+		}
+		state += ": " + s.DownReason
 	}
 	if s.Up && s.Importing {
 		state += ", copying the history of the embedded store"

@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/internal/monitor"
 	"forebay/raftstate/breaker"
+	"forebay/raftstate/roster"
 	"forebay/sink/channel/webhook"
 	"forebay/sink/dispatch"
 )
@@ -50,6 +51,28 @@ func TestStatusPrintsZeroWaitingOnlyIfThatIsKnown(t *testing.T) {
 	} {
 		var out strings.Builder
 		printStatus(&out, monitor.Status{Deliveries: deliveries})
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("want %q in:\n%s", want, &out)
+		}
+	}
+}
+
+func TestStatusSaysWhatIsKnownAboutAnOutage(t *testing.T) {
+	s := monitor.Status{
+		Alerts:           []monitor.Alert{{Name: "disk", Summary: "Full.", HasEnded: true}},
+		Channels:         []dispatch.ChannelStats{{Name: "texts", SentCount: 50, FailedCount: 2}},
+		FailingProviders: []roster.FailingProvider{{Provider: "texts", Cause: "503"}},
+		Store:            monitor.StoreStatus{ReadOnly: true},
+	}
+	s.Deliveries.Total.LastHour.Sent = 60
+	s.Deliveries.Hour.UncountedNodes = []uint16{3}
+
+	var out strings.Builder
+	printStatus(&out, s)
+	for _, want := range []string{
+		"just ended\tdisk: Full.", "failing\tprovider texts", "0/s, FAILING", "READ-ONLY",
+		"at least 60 sent, at least 0 failed", "at least 50 sent, at least 2 failed", "node 3's",
+	} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("want %q in:\n%s", want, &out)
 		}

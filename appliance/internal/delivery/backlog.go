@@ -118,6 +118,19 @@ func (s *Service) ChannelOf(provider string) string {
 	return "removed providers"
 }
 
+// ProvidersOf returns the sorted names of a channel's providers. For sms, they include the
+// providers of the channel http that take phone numbers.
+func (s *Service) ProvidersOf(channel string) (names []string) {
+	isSMS := channel == message.ChannelSMS.String()
+	for name, p := range s.cfg.Router.ActiveChannels.Load().providers {
+		if p.Channel == channel || (isSMS && p.CanSend(message.ChannelSMS)) {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
 // ProviderOf returns the name of the provider that sends r, or of r's channel if that has none. If
 // r does not record its provider, that is the account's current default.
 func (s *Service) ProviderOf(r *message.Record) string {

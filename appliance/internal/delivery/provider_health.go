@@ -11,6 +11,7 @@ import (
 
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/raftstate/roster"
 	"forebay/sink"
 	"forebay/sink/dispatch"
 	"forebay/sink/retry"
@@ -45,8 +46,9 @@ const (
 // The state of an account's number is replicated. Every node that counts its messages sends a
 // callback when the state changes, and the account gets one of them.
 type ProviderHealth struct {
-	service  *Service
-	failures atomic.Pointer[map[string]dispatch.ProviderFailure] // see failureOf
+	service          *Service
+	failures         atomic.Pointer[map[string]dispatch.ProviderFailure] // see failureOf
+	failingProviders atomic.Pointer[[]roster.FailingProvider]
 
 	mu    sync.Mutex
 	byKey map[arrivalKey]*trackedArrivals
@@ -192,6 +194,10 @@ func (h *ProviderHealth) failureOf(provider string) (failure dispatch.ProviderFa
 
 // Run applies the rule until ctx is canceled. It always returns nil.
 func (h *ProviderHealth) Run(ctx context.Context, nodes *admin.NodeRPC) error {
+	var streaks sync.WaitGroup
+	defer streaks.Wait()
+	streaks.Go(func() { h.watchStreaks(ctx, nodes) })
+
 	for retry.Sleep(ctx, healthCheckInterval) == nil {
 		waiting, rejectsOperator := h.countWaiting()
 		providers, numbers := h.findSuspects(waiting)

@@ -32,21 +32,18 @@ const leaseReleaseTimeout = time.Second
 
 // Limiter implements httpapi.Limiter.
 type Limiter struct {
+	node                uint16
 	raft                *raftstate.Node
 	localLeaseServer    *limiter.LocalServer
 	client              *limiter.Client
 	leaseMonitor        *leaseMonitor
+	traffic             *trafficCounter
 	replyUsage          replyUsage
 	replyCredits        replyCredits
 	replies             fairshare.RateLimiter
 	hookRequests        fairshare.RateLimiter
 	Enabled             atomic.Bool
 	RejectWithoutQuorum atomic.Bool // set if rate_limiting.without_quorum is "reject"
-
-	// The Status method caches the busiest accounts in these two fields. Status is never called
-	// concurrently, so the fields need no lock.
-	topAccounts          []limiter.AccountTraffic
-	topAccountsUpdatedAt time.Time
 }
 
 // New returns a node's Limiter. The Limiter calls onQuotaThreshold when an account's usage reaches
@@ -57,7 +54,7 @@ type Limiter struct {
 func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limiter {
-	lim := &Limiter{raft: raft}
+	lim := &Limiter{node: node, raft: raft, traffic: newTrafficCounter()}
 	lim.localLeaseServer = limiter.NewLocalServer(limiter.LocalConfig{
 		Plans: raft.Limits, NodeCount: lim.nodeCount})
 	lim.Configure(cfg)
@@ -139,13 +136,21 @@ func (lim *Limiter) Admit(
 	p, decision := lim.client.Admit(ctx, principal.Account,
 		raftstate.PlanLimits(&principal.Plan, principal.TimeZone,
 			lim.raft.Limits.RateLimitWindow()))
-	return &limiterPermitAdapter{Permit: p, limiter: lim}, decision
+	return &limiterPermitAdapter{Permit: p, limiter: lim, account: principal.Account}, decision
 }
 
 // limiterPermitAdapter adapts limiter.Permit to httpapi.Permit.
 type limiterPermitAdapter struct {
 	limiter.Permit
 	limiter *Limiter
+	account string
+}
+
+func (p *limiterPermitAdapter) ChargeOrRefundTokens(acceptedCount int64) {
+	p.Permit.ChargeOrRefundTokens(acceptedCount)
+	if acceptedCount > 0 {
+		p.limiter.traffic.add(p.account, acceptedCount)
+	}
 }
 
 func (p *limiterPermitAdapter) Quota() limiter.Quota {
@@ -187,10 +192,15 @@ func (lim *Limiter) quotaPeriods(account string, planLimits limiter.Limits) []li
 }
 
 // QuotaUsed returns how much of a quota has been spent. Unlike p.Limit minus p.Remaining, the
-// result excludes what other nodes have only leased.
-func (lim *Limiter) QuotaUsed(p limiter.QuotaPeriod) int64 {
+// result excludes what other nodes have only leased. isPartial means that they may have spent some
+// of that, or that this node does not know of their usage at all.
+func (lim *Limiter) QuotaUsed(p limiter.QuotaPeriod) (used int64, isPartial bool) {
 	_, usage := lim.accountUsage(p.QuotaKey, p.Limits)
-	return p.UnitsPerToken * usage.SpentTokens
+	isPartial = slices.ContainsFunc(usage.Leases,
+		func(l limiter.Lease) bool { return l.Node != lim.node && l.Tokens > 0 })
+	isAlone := lim.client.LeaseSource() == limiter.LeaseSourceLocal &&
+		lim.raft.Members.MemberCount() > 1
+	return p.UnitsPerToken * usage.SpentTokens, isPartial || isAlone
 }
 
 // accountUsage returns an account's limits and the account's current usage. If this node is
@@ -222,41 +232,47 @@ func (lim *Limiter) enforcementMode() string {
 	return limiter.ModeLocalShare
 }
 
-// TopAccounts lists the n accounts with the most messages in the rate limit window, by account ID.
-func (lim *Limiter) TopAccounts(n int) []limiter.AccountTraffic {
-	if lim.client.LeaseSource() == limiter.LeaseSourceLocal {
-		return lim.localLeaseServer.TopAccounts(n)
+// CountTraffic returns the messages that this node has accepted in the rate limit window, by
+// account ID. The result is nil while rate limiting is disabled. It must be called regularly, to
+// free memory.
+func (lim *Limiter) CountTraffic() map[string]int64 {
+	counts := lim.traffic.countWithin(lim.raft.Limits.RateLimitWindow())
+	if !lim.Enabled.Load() {
+		return nil
 	}
-	return lim.raft.Limits.TopAccounts(n)
+	return counts
 }
 
-const maxTopAccounts = 10
+// ClusterRateLimit returns how many messages all nodes together accept from an account in the rate
+// limit window.
+func (lim *Limiter) ClusterRateLimit(accountID string) int64 {
+	limits, _ := lim.raft.Limits.ForAccount(accountID)
+	if lim.raft.Limits.IsEnforcedPerNode() {
+		return limits.Rate * int64(max(1, lim.raft.Members.MemberCount()))
+	}
+	return limits.Rate
+}
 
-// Status returns the limiter's status for operators. Calls to Status must not overlap.
-// perSecondRate is given the name and current value of a counter, and returns the counter's
-// increase per second.
-func (lim *Limiter) Status(perSecondRate func(name string, count uint64) float64) *limiter.Status {
+// Status returns the limiter's status for operators. topAccounts has the IDs and counts of the
+// busiest accounts. perSecondRate is given the name and current value of a counter, and returns the
+// counter's increase per second.
+func (lim *Limiter) Status(
+	topAccounts []limiter.AccountTraffic, perSecondRate func(name string, count uint64) float64,
+) *limiter.Status {
 	status := new(lim.client.Status())
 	succeededLeaseRequests, _ := lim.client.RequestCounts()
 	status.Mode, status.CommandsPerSecond = lim.enforcementMode(), perSecondRate("leases", succeededLeaseRequests)
-	if time.Since(lim.topAccountsUpdatedAt) >= topAccountsRefreshInterval {
-		lim.topAccountsUpdatedAt, lim.topAccounts = time.Now(), lim.TopAccounts(maxTopAccounts)
-	}
-	for _, topAccount := range lim.topAccounts {
-		limits, _ := lim.raft.Limits.ForAccount(topAccount.Account)
+	status.WindowSeconds = lim.raft.Limits.RateLimitWindow().Seconds()
+	for _, topAccount := range topAccounts {
 		// If the account was deleted, acct is the zero value. The account is listed anyway, because
-		// the limiter still has usage recorded for it.
+		// its messages are still in the window.
 		acct, _ := lim.raft.Access.AccountAndPlan(topAccount.Account)
+		topAccount.Plan, topAccount.Limit = acct.Plan, lim.ClusterRateLimit(topAccount.Account)
 		topAccount.Account = message.AccountID(topAccount.Account).Name().String()
-		topAccount.Plan, topAccount.Limit = acct.Plan, limits.Rate
 		status.TopAccounts = append(status.TopAccounts, topAccount)
 	}
 	return status
 }
-
-// topAccountsRefreshInterval is how long the list of the busiest accounts is cached. Caching
-// matters because no Raft command can be applied while the list is being computed.
-const topAccountsRefreshInterval = 5 * time.Second
 
 // AccountUsage returns an account's limits, its usage, and the share of the limits that each node
 // holds (its lease). It leaves PlanUsageView.RejectionStats and PlanUsageView.UnreachableNodes

@@ -5,11 +5,11 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"time"
 
 	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/endpoint"
-	"forebay/raftstate/limiter"
 	"forebay/raftstate/roster"
 	"forebay/wal/message"
 )
@@ -29,19 +29,22 @@ type AccountSource interface {
 	// ListIDs returns the IDs of all accounts, which may include deleted accounts.
 	ListIDs() []message.AccountID
 	Exists(message.AccountID) bool
-	// ListBusiest returns the MaxListedAccounts accounts with the most messages in the rate limit
-	// window.
-	ListBusiest() []limiter.AccountTraffic
 	ListUnhealthyEndpoints() []*endpoint.Endpoint
 	// CountOnNode returns the counts that only this node knows.
 	CountOnNode() NodeAccountCounts
+	// PlanUsage leaves RateUsed and IsRatePartial empty.
 	PlanUsage(context.Context, message.AccountID) PlanUsage
+	// Period is Coverage.Period for the current members.
+	Period(length time.Duration) Period
 }
 
 // NodeAccountCounts holds one node's counts, by account ID.
 type NodeAccountCounts struct {
 	Backlog     roster.Backlog               `json:"backlog"`
 	RateLimited map[string]map[string]uint64 `json:"rate_limited"` // 429 responses by limit name
+	// Accepted counts the messages in the rate limit window. It is nil if the node does not count
+	// them.
+	Accepted map[string]int64 `json:"accepted,omitzero"`
 }
 
 // PlanUsage compares an account's usage with the limits that the limiter applies to the account.
@@ -49,16 +52,20 @@ type PlanUsage struct {
 	Plan      string `json:"plan"`
 	Suspended bool   `json:"suspended,omitzero"`
 	// RateUsed and RateLimit are numbers of messages in the rate limit window.
-	RateUsed  int64        `json:"rate_used"`
-	RateLimit int64        `json:"rate_limit"`
-	Quotas    []QuotaUsage `json:"quotas,omitempty"`
+	RateUsed  int64 `json:"rate_used"`
+	RateLimit int64 `json:"rate_limit"`
+	// IsRatePartial means that RateUsed is a lower bound.
+	IsRatePartial bool         `json:"rate_partial,omitzero"`
+	WindowSeconds float64      `json:"window_seconds,omitzero"`
+	Quotas        []QuotaUsage `json:"quotas,omitempty"`
 }
 
 // QuotaUsage is the usage of one limiter.QuotaPeriod, in messages or bytes.
 type QuotaUsage struct {
-	Period string `json:"period"`
-	Used   int64  `json:"used"`
-	Limit  int64  `json:"limit"`
+	Period    string `json:"period"`
+	Used      int64  `json:"used"`
+	Limit     int64  `json:"limit"`
+	IsPartial bool   `json:"partial,omitzero"` // Used is a lower bound
 }
 
 // AccountActivity describes one account across the cluster.
@@ -80,9 +87,11 @@ type AccountActivity struct {
 
 // AccountActivityList is the response to GET /account-activity. Data is sorted by compareActivity.
 type AccountActivityList struct {
-	Data     []AccountActivity `json:"data"`
-	HasMore  bool              `json:"has_more"` // more accounts match the search
-	Accuracy `json:",embed"`
+	Data    []AccountActivity `json:"data"`
+	HasMore bool              `json:"has_more"` // more accounts match the search
+	// IsRateLimitedPartial means that each AccountActivity.RateLimited is a lower bound.
+	IsRateLimitedPartial bool `json:"rate_limited_partial,omitzero"`
+	Accuracy             `json:",embed"`
 }
 
 // accountCountsRequest asks another node for the counts of the accounts in IDs. If IDs is empty,
@@ -120,11 +129,21 @@ func (a Accounts) listActivity(req *admin.Request) (any, error) {
 	}
 	search := req.Query("search")
 	selected := a.rank(a.Source.ListIDs(), search, collectCounts(accountCountsRequest{}))
-	list := a.rank(selected.ids(), search, collectCounts(accountCountsRequest{IDs: selected.ids()}))
+	counts := collectCounts(accountCountsRequest{IDs: selected.ids()})
+	list := a.rank(selected.ids(), search, counts)
 	list.HasMore = selected.HasMore
-	for i := range list.Data {
-		list.Data[i].Usage = a.Source.PlanUsage(req.Context(), list.Data[i].id)
+
+	lacksRates := isNodeMissing ||
+		slices.ContainsFunc(counts, func(c NodeAccountCounts) bool { return c.Accepted == nil })
+	for i, activity := range list.Data {
+		usage := a.Source.PlanUsage(req.Context(), activity.id)
+		window := time.Duration(usage.WindowSeconds * float64(time.Second))
+		usage.RateUsed = activity.Usage.RateUsed
+		usage.IsRatePartial = lacksRates || a.Source.Period(window).IsPartial()
+		list.Data[i].Usage = usage
 	}
+
+	list.IsRateLimitedPartial = isNodeMissing || a.Source.Period(time.Hour).IsPartial()
 	if isNodeMissing {
 		list.Uncounted = append(list.Uncounted, "unreachable nodes")
 	}
@@ -155,6 +174,9 @@ func (c NodeAccountCounts) only(ids []message.AccountID) NodeAccountCounts {
 	if ids != nil {
 		c.Backlog.WAL, c.Backlog.Store = pick(c.Backlog.WAL, ids), pick(c.Backlog.Store, ids)
 		c.RateLimited = pick(c.RateLimited, ids)
+		if c.Accepted != nil {
+			c.Accepted = pick(c.Accepted, ids)
+		}
 	}
 	return c
 }
@@ -180,16 +202,13 @@ func (a Accounts) rank(
 	}
 	waiting, accuracy := sumBacklogs(backlogs)
 
-	failing, disabled, traffic := map[string]int{}, map[string]int{}, map[string]int64{}
+	failing, disabled := map[string]int{}, map[string]int{}
 	for _, e := range a.Source.ListUnhealthyEndpoints() {
 		if e.IsDisabled() {
 			disabled[e.Account]++
 		} else {
 			failing[e.Account]++
 		}
-	}
-	for _, busy := range a.Source.ListBusiest() {
-		traffic[busy.Account] = busy.MessagesInWindow
 	}
 
 	list.Accuracy = accuracy
@@ -200,10 +219,10 @@ func (a Accounts) rank(
 		}
 
 		activity := AccountActivity{id: id, Account: name, isExactMatch: name == search,
-			Usage:   PlanUsage{RateUsed: traffic[key]},
 			Waiting: waiting[key], Delayed: isDelayed(waiting[key]),
 			FailingEndpoints: failing[key], DisabledEndpoints: disabled[key]}
 		for _, c := range counts {
+			activity.Usage.RateUsed += c.Accepted[key]
 			for limit, count := range c.RateLimited[key] {
 				activity.RateLimited += count
 				activity.ExceededLimits = append(activity.ExceededLimits, limit)

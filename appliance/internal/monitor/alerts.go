@@ -15,6 +15,7 @@ func (a *Alert) key() alertKey { return alertKey{a.Name, a.Subject} }
 type trackedAlert struct {
 	Alert
 	firing     bool
+	isAbsent   bool      // the last update did not have the problem
 	lastSeenAt time.Time // when the problem was last observed
 }
 
@@ -56,11 +57,12 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (events []Notific
 	}
 	for key, a := range t.byKey {
 		absentFor := now.Sub(a.lastSeenAt)
+		a.isAbsent = absentFor > 0
 		if a.firing && (absentFor > t.resolveDelay || slices.Contains(t.silenced, a.Name)) {
 			a.firing = false
 			events = append(events, newNotification(eventTypeResolved, now, a.Alert))
 		}
-		if !a.firing && absentFor > 0 {
+		if !a.firing && a.isAbsent {
 			delete(t.byKey, key)
 		}
 	}
@@ -68,26 +70,32 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (events []Notific
 	return events
 }
 
-// firingAlerts returns the firing alerts, most severe first.
+// firingAlerts returns the firing alerts, most severe first. Those that have ended come last.
 //
 // As an exception, a likely cause is listed before its symptom. If the error_rate alert would come
 // first, it swaps places with the first alert that may have caused the errors. That is a "memory"
 // alert, a "connections" alert, or a critical "disk" alert.
 func (t *alertTracker) firingAlerts() []Alert {
 	list := make([]Alert, 0, len(t.byKey))
+	var ended []Alert
 	for _, a := range t.byKey {
-		if a.firing {
+		if a.firing && a.isAbsent {
+			ended = append(ended, a.Alert)
+			ended[len(ended)-1].HasEnded = true
+		} else if a.firing {
 			list = append(list, a.Alert)
 		}
 	}
 	slices.SortFunc(list, compareBySeverity)
+	slices.SortFunc(ended, compareBySeverity)
+
 	rootCauseIndex := slices.IndexFunc(list, func(a Alert) bool {
 		return a.Name == "memory" || a.Name == "connections" || (a.Name == "disk" && a.Severity == SeverityCritical)
 	})
 	if rootCauseIndex > 0 && list[0].Name == "error_rate" {
 		list[0], list[rootCauseIndex] = list[rootCauseIndex], list[0]
 	}
-	return list
+	return append(list, ended...)
 }
 
 // severityLevel is higher for more severe alerts, and 0 for "".

@@ -9,6 +9,8 @@
 //	             counts by the time to which they belong
 //	deliveries.go
 //	             sent, failed and waiting messages of the whole cluster
+//	coverage.go  whether the nodes have counted for a whole period
+//	traffic.go   the busiest accounts of the whole cluster
 //	metrics.go   the sent, failed and waiting messages for Prometheus
 //	accounts.go  the accounts view of the status page
 //	breakers.go  which circuit breakers a Status lists; failing accounts

@@ -66,6 +66,8 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Store.Up, s.Store.DownReason = false, "connection refused"
 		}, "messages_waiting", "critical", "database",
 			"nothing is delivered and messages can expire: connection refused."},
+		{"database read-only", func(s *Status) { s.Store.Up, s.Store.ReadOnly = false, true },
+			"messages_waiting", "critical", "database", "The database is read-only"},
 		{"node partitioned from the database", func(s *Status) {
 			s.Store.Up, s.Store.ForwardsViaPeers, s.Store.DownReason = false, true, "i/o timeout"
 		}, "cluster_degraded", "warning", "node 1",

@@ -16,6 +16,12 @@ type slidingWindow[T any] struct {
 	}
 }
 
+// windowStart returns the earliest time that a window of the given length counts.
+func windowStart(length time.Duration, now time.Time) time.Time {
+	width := length / slotsPerWindow
+	return now.Truncate(width).Add(width - length)
+}
+
 // slotAt returns the counts for the time t, or nil if t has left the window. A time in the future
 // counts as now.
 func (w *slidingWindow[T]) slotAt(t, now time.Time) map[string]T {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -83,6 +84,7 @@ func (db *database) unavailableError() error {
 func (db *database) setHealth(up bool, detail string) {
 	h := db.Health()
 	h.WaitingForCluster = detail == errWaitingForCluster.Error()
+	h.ReadOnly = !up && strings.Contains(detail, errReadOnly.Message)
 	if up && !h.Up {
 		h.DownSince, h.UpSince = time.Time{}, time.Now()
 	} else if !up && h.Up {
