@@ -14,6 +14,7 @@ export interface Status {
   wal: WAL;
   store: Store;
   channels?: Provider[];
+  failing_providers?: { provider: string; since: string; cause: string }[];
   breakers?: Breaker[];
   webhooks?: { backlog?: { messages: number } };
   limiter?: Limiter;
@@ -28,10 +29,12 @@ export interface Alert {
   since: string;
   summary: string;
   remediation: string;
+  ended?: boolean;
 }
 
 export interface Deliveries {
-  channels: { name: string; last_hour: { failed: number; top_failure?: string } }[];
+  channels: { name: string; last_hour: { failed: number } }[];
+  hour?: { start: string; uncounted_nodes?: number[] };
 }
 
 export type Quantiles = Record<"p50" | "p90" | "p99", number>;
@@ -70,6 +73,7 @@ export interface Store {
   kind: string;
   up: boolean;
   waiting_for_cluster?: boolean;
+  read_only?: boolean;
   down_since?: string;
   detail?: string;
   rate: number;
@@ -110,6 +114,8 @@ export interface Limiter {
   commands_per_second: number;
   limited: number;
   top_accounts?: AccountTraffic[];
+  top_accounts_partial?: boolean;
+  window_seconds?: number;
 }
 
 export interface AccountTraffic {

@@ -4,7 +4,8 @@ import { endpointHealth, formatWithZone } from "../portal/status.js";
 import { renderUsage } from "./accounts.js";
 import { $, el, setAttr, setText, setVisible } from "./dom.js";
 import { pluralize } from "./format.js";
-import { alertsOfProvider, alertTitle } from "./health.js";
+import { alertsOfProvider, alertTitle, failureOf } from "./health.js";
+import { Latest } from "./latest.js";
 import { failedStatuses } from "./outcome.js";
 import { searchURL } from "./router.js";
 import { syncShortList } from "./shortlist.js";
@@ -16,63 +17,84 @@ const refreshIntervalMs = 10_000;
 // A message that is held for one of these reasons may never have been attempted.
 const outageReasons = ["breaker_open", "channel_stopped", "channel_disabled"];
 
-// For each section's ID, a route that the role needs, and the function that fills the section.
-const parts = {
-  "account-plan": ["GET /limits/:account", loadPlan],
-  "account-endpoints": ["GET /endpoints", loadEndpoints],
-  "account-providers": ["GET /providers", loadProviders],
-  "account-failures": ["GET /messages", loadFailures],
-  "account-messages": ["GET /messages", loadMessages],
-};
+// Each part has its section's ID, a route that the role needs, and a function that loads its data.
+// That function changes nothing on the page. It returns another one, which shows the data.
+const parts = [
+  ["account-plan", "GET /limits/:account", loadPlan],
+  ["account-endpoints", "GET /endpoints", loadEndpoints],
+  ["account-providers", "GET /providers", loadProviders],
+  ["account-failures", "GET /messages", loadFailures],
+  ["account-messages", "GET /messages", loadMessages],
+].map(([id, route, load]) => ({ id, route, load, latest: new Latest() }));
 
-let aborter;
 let endpointCounts; // of failing and disabled endpoints, when the list was loaded
 
 /** showAccount loads the page of the account in the URL, if that is the current view. */
 export function showAccount(admin, router) {
-  aborter?.abort();
+  for (const part of parts) {
+    part.latest.cancel();
+    clearTimeout(part.timer);
+    part.error = undefined;
+    setVisible(part.id, false);
+  }
   if (router.view !== "account") return;
-  aborter = new AbortController();
+
   endpointCounts = undefined;
   const account = new URLSearchParams(location.search).get("id");
   setText($("account-title"), account);
-  setText($("account-lead"), admin.loggedIn ? "" : "Log in to view this account.");
-  setText($("account-note"), "");
+  setText($("account-lead"), admin.loggedIn ? "" : admin.describeNoAccess("this account"));
   setAttr($("account-search"), "href", searchURL({ account }));
   setVisible("account-back", admin.isAllowed("GET /account-activity"));
-  setAttr($("account-view"), "aria-busy", "true");
-  for (const id of Object.keys(parts)) setVisible(id, false);
-  pollAccount(admin, account, aborter.signal);
+  for (const part of parts) if (admin.isAllowed(part.route)) loadPart(part, admin, account);
+  renderProgress();
 }
 
-async function pollAccount(admin, account, signal) {
-  while (!signal.aborted) {
-    await loadParts(admin, account, signal);
-    do await new Promise((resolve) => setTimeout(resolve, refreshIntervalMs));
-    while (document.hidden);
-  }
+/** loadPart shows a part, or hides it after an error, and refreshes it while the tab is visible. */
+function loadPart(part, admin, account) {
+  const refreshLater = () => {
+    const refresh = () => (document.hidden ? refreshLater() : loadPart(part, admin, account));
+    part.timer = setTimeout(refresh, refreshIntervalMs);
+  };
+  const finish = (error) => {
+    part.error = error;
+    setVisible(part.id, !error);
+    renderProgress();
+    refreshLater();
+  };
+
+  part.latest.run(
+    (signal) => {
+      const request = (route, options) => admin.request(route, { ...options, signal });
+      return part.load({ request }, account);
+    },
+    (show) => {
+      show();
+      finish();
+    },
+    finish,
+  );
 }
 
-async function loadParts(admin, account, signal) {
-  const client = { request: (route, options) => admin.request(route, { ...options, signal }) };
-  const loads = Object.entries(parts).map(async ([id, [route, load]]) => {
-    if (!admin.isAllowed(route)) return;
-    await load(client, account);
-    setVisible(id, true);
-  });
-  const failure = (await Promise.allSettled(loads)).find((result) => result.reason);
-  if (signal.aborted) return;
-  setAttr($("account-view"), "aria-busy", false);
-  setText($("account-note"), failure && "Could not load the account: " + failure.reason.message);
+function renderProgress() {
+  const isLoading = parts.some((part) => part.latest.isBusy && !part.error && $(part.id).hidden),
+    error = parts.find((part) => part.error)?.error;
+  setAttr($("account-view"), "aria-busy", isLoading && "true");
+  setText($("account-note"), error && "Could not load the account: " + error.message);
 }
 
 async function loadPlan(client, account) {
-  const [{ name, plan, overrides, suspended }, limits, activity] = await Promise.all([
+  const [settings, limits, activity] = await Promise.all([
     client.request("GET /accounts/:account", { path: [account] }),
     client.request("GET /limits/:account", { path: [account] }),
     client.request("GET /account-activity", { query: { search: account } }),
   ]);
-  const { usage, rate_limited: isLimited } = activity.data[0], // an exact match comes first
+  // An exact match comes first, unless the account has just been deleted.
+  if (activity.data[0]?.account !== account) throw new Error("The account does not exist.");
+  return () => renderPlan(settings, limits, activity);
+}
+
+function renderPlan({ name, plan, overrides, suspended }, limits, activity) {
+  const { usage, rate_limited: isLimited } = activity.data[0],
     rejection = limits.rejected?.toSorted((a, b) => b.last.localeCompare(a.last))[0],
     resetAt = limits.quotas?.find(({ period }) => period === rejection?.limit)?.ends_at;
 
@@ -86,7 +108,8 @@ async function loadPlan(client, account) {
       ? ["This account is suspended", "It cannot send messages until it is resumed."]
       : [
           "This account has run into a limit of its plan",
-          `${pluralize(rejection.count, "request was", "requests were")} refused with ` +
+          (activity.rate_limited_partial ? "At least " : "") +
+            `${pluralize(rejection.count, "request was", "requests were")} refused with ` +
             `429 Too Many Requests, most recently on ${formatWithZone(rejection.last)}. ` +
             "A refused request leaves no message.",
           rejection.detail,
@@ -122,7 +145,7 @@ function renderHealthList(id, items) {
 async function loadEndpoints(client, account) {
   const activity = await client.request("GET /account-activity", { query: { search: account } }),
     counts = [activity.data[0]?.failing_endpoints, activity.data[0]?.disabled_endpoints].join();
-  if (counts === endpointCounts) return;
+  if (counts === endpointCounts) return () => {};
 
   const { data } = await client.request("GET /endpoints", { query: { account } });
   const items = data.map((endpoint) => ({
@@ -133,8 +156,10 @@ async function loadEndpoints(client, account) {
     types: endpoint.types,
     filters: { account, endpoint: endpoint.id },
   }));
-  renderHealthList("account-endpoint-list", items);
-  endpointCounts = counts;
+  return () => {
+    renderHealthList("account-endpoint-list", items);
+    endpointCounts = counts;
+  };
 }
 
 async function loadProviders(client, account) {
@@ -160,7 +185,7 @@ async function loadProviders(client, account) {
     // An HTTP provider serves two channels, http and sms.
     filters: provider.channel === "http" ? { account } : { account, channel: provider.channel },
   }));
-  renderHealthList("account-provider-list", items);
+  return () => renderHealthList("account-provider-list", items);
 }
 
 function providerHealth({ name, account_settings: isOwn }, account, status) {
@@ -173,6 +198,8 @@ function providerHealth({ name, account_settings: isOwn }, account, status) {
     [name, `${name}/${account}`, `${name}:${account}`],
   );
   if (alert) return { kind: "bad", label: "Failing", summary: alertTitle(status, alert) };
+  const failure = failureOf(status, name);
+  if (failure) return { kind: "warn", label: "Failing", summary: failure.cause };
   // Only the account can see whether it has supplied its settings.
   return isOwn ? { kind: "", label: "No known problem" } : { kind: "ok", label: "Healthy" };
 }
@@ -188,10 +215,10 @@ async function loadFailures(client, account) {
   const isFailing = (message) => message.attempts || outageReasons.includes(message.hold_reason),
     failures = [...queued.filter(isFailing), ...failed.flat()];
   failures.sort((a, b) => b.id.localeCompare(a.id));
-  renderMessages("account-failure-rows", failures.slice(0, maxFailures));
+  return () => renderMessages("account-failure-rows", failures.slice(0, maxFailures));
 }
 
 async function loadMessages(client, account) {
   const { data } = await fetchMessages(client, { account, callbacks: false }, maxRows);
-  renderMessages("account-message-rows", data);
+  return () => renderMessages("account-message-rows", data);
 }

@@ -6,10 +6,12 @@ import {
   describeAccuracy,
   describeWaiting,
   formatWaiting,
+  markBound,
   setCountCell,
 } from "./deliveries.js";
 import { $, el, setText, setVisible, syncList } from "./dom.js";
-import { formatBytes, formatCompact, formatCount, pluralize } from "./format.js";
+import { formatBytes, formatCompact, formatCount, formatDuration, pluralize } from "./format.js";
+import { Latest } from "./latest.js";
 import { accountLink } from "./router.js";
 import { syncShortList } from "./shortlist.js";
 
@@ -24,7 +26,7 @@ const quotaKinds = {
 
 /** AccountsView lists the accounts, and refreshes the list while the view is visible. */
 export class AccountsView {
-  latestRequestID = 0;
+  latest = new Latest();
 
   constructor(admin, router) {
     Object.assign(this, { admin, router });
@@ -42,30 +44,43 @@ export class AccountsView {
   show() {
     const isAllowed = this.admin.isAllowed(route);
     setVisible("accounts-login-hint", !isAllowed);
-    setVisible("accounts-link", isAllowed || !this.admin.loggedIn);
-    setVisible("login-accounts", !this.admin.loggedIn);
+    setVisible("accounts-link", this.admin.shouldShowButton(route));
     setVisible("accounts-section", isAllowed);
     $("accounts-search").value = new URLSearchParams(location.search).get("search") ?? "";
+    this.clear();
     this.scheduleLoad(0);
   }
 
   /** scheduleLoad replaces any load that is scheduled or in flight. */
   scheduleLoad(delayMs) {
-    const requestID = ++this.latestRequestID;
+    this.latest.cancel();
     clearTimeout(this.timer);
     if (this.router.view === "accounts" && this.admin.isAllowed(route) && !document.hidden)
-      this.timer = setTimeout(() => this.load(requestID), delayMs);
+      this.timer = setTimeout(() => this.load(), delayMs);
   }
 
-  async load(requestID) {
+  load() {
     const search = $("accounts-search").value.trim();
-    const list = await this.admin
-      .request(route, { query: search && { search } })
-      .catch((error) => ({ error, data: [] }));
-    if (requestID !== this.latestRequestID) return;
-    this.scheduleLoad(refreshIntervalMs);
+    if (search !== this.search) this.clear("Loading…");
+    this.search = search;
 
-    setText($("accounts-note"), describeList(list, search));
+    const finish = (list, note) => {
+      this.scheduleLoad(refreshIntervalMs);
+      this.render(list, note);
+    };
+    this.latest.run(
+      (signal) => this.admin.request(route, { query: search && { search }, signal }),
+      (list) => finish(list, describeList(list, search)),
+      (error) => finish({ data: [] }, "Could not load the accounts: " + error.message),
+    );
+  }
+
+  clear(note) {
+    this.render({ data: [] }, note);
+  }
+
+  render(list, note) {
+    setText($("accounts-note"), note);
     setText($("accounts-accuracy"), describeAccuracy(list));
     setVisible("accounts-table", list.data.length);
     syncShortList(
@@ -96,15 +111,21 @@ const createRow = ({ account }) =>
   );
 
 function describeList(list, search) {
-  if (list.error) return "Could not load the accounts: " + list.error.message;
   if (list.data.length === 0) return search ? "No accounts match." : "There are no accounts yet.";
   const count = list.has_more
     ? `The list has the first ${list.data.length} accounts; search to find the others`
     : pluralize(list.data.length, "account", "accounts");
-  return count + ". Accounts in trouble come first, then the busiest.";
+  const hasBounds =
+    list.rate_limited_partial ||
+    list.data.some(({ usage }) => usage.rate_partial || usage.quotas?.some((q) => q.partial));
+  return (
+    count +
+    ". Accounts in trouble come first, then the busiest." +
+    (hasBounds ? " ≥ marks a lower bound: some counts of a node are missing." : "")
+  );
 }
 
-function renderRow(row, activity, accuracy) {
+function renderRow(row, activity, list) {
   const [name, usage, rateLimited, waiting, endpoints] = row.children;
   setText(name.querySelector(".tag"), activity.usage.suspended ? "suspended" : "");
   setText(name.querySelector("small"), activity.usage.plan);
@@ -114,14 +135,18 @@ function renderRow(row, activity, accuracy) {
     ?.filter(Boolean)
     .map((limit) => (limit === "bytes" ? "data per day" : limit))
     .join(", ");
-  setCountCell(rateLimited, formatCount(activity.rate_limited), exceeded && "limit: " + exceeded);
+  setCountCell(
+    rateLimited,
+    markBound(formatCount(activity.rate_limited), list.rate_limited_partial),
+    exceeded && "limit: " + exceeded,
+  );
   rateLimited.classList.toggle("trouble", activity.rate_limited > 0);
 
   setCountCell(
     waiting,
-    formatWaiting(activity.waiting.count, accuracy),
+    formatWaiting(activity.waiting.count, list),
     describeWaiting(activity.waiting),
-    activity.waiting.count && { account: activity.account, status: "queued", callbacks: true },
+    activity.waiting.count && { account: activity.account, outcome: "waiting", callbacks: true },
   );
   waiting.classList.toggle("trouble", Boolean(activity.delayed));
 
@@ -135,11 +160,18 @@ function renderRow(row, activity, accuracy) {
 
 /** renderUsage shows a meter for the rate limit and for each quota. */
 export function renderUsage(cell, usage) {
+  const { window_seconds: seconds = 60 } = usage;
   const limits = [
-    { label: "Rate", unit: "/min", used: usage.rate_used, limit: usage.rate_limit },
-    ...(usage.quotas ?? []).map(({ period, used, limit }) => {
+    {
+      label: "Rate",
+      unit: seconds === 60 ? "/min" : " in " + formatDuration(seconds),
+      used: usage.rate_used,
+      limit: usage.rate_limit,
+      partial: usage.rate_partial,
+    },
+    ...(usage.quotas ?? []).map(({ period, used, limit, partial }) => {
       const [label, format, unit] = quotaKinds[period] ?? [period, formatCompact];
-      return { label, format, unit, used, limit };
+      return { label, format, unit, used, limit, partial };
     }),
   ];
 
@@ -149,12 +181,13 @@ export function renderUsage(cell, usage) {
     ({ label }) => label,
     ({ label }) =>
       el("div", {}, el("span", {}, label), el("span", { class: "meter" }, el("span")), el("span")),
-    (line, { format = formatCompact, unit = "", used, limit }) => {
+    (line, { format = formatCompact, unit = "", used, limit, partial }) => {
       const bar = line.querySelector(".meter > span"),
         ratio = Math.min(1, used / limit);
       bar.className = ratio === 1 ? "c-bad" : ratio >= 0.8 ? "c-warn" : "c-primary";
       bar.style.transform = `scaleX(${ratio})`;
-      setText(line.lastElementChild, `${format(used)} of ${format(limit)}${unit}`);
+      const text = `${format(used)} of ${format(limit)}${unit}`;
+      setText(line.lastElementChild, markBound(text, partial));
     },
   );
 }

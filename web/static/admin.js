@@ -1,15 +1,26 @@
 // The status page's client for the admin API. Logging in exchanges a token for an HttpOnly session
 // cookie, which scripts cannot read. Operations are identified by their routes in the server's table
 // of operations, and GET /operations lists the routes that the operator's role may use.
-import { $, setAttr, basePath, setText, confirmAction, showToast } from "./dom.js";
+import { $, setAttr, basePath, setText, setVisible, confirmAction, showToast } from "./dom.js";
+
+const unusualCharacter = /[^ -~]/u;
 
 /**
  * authorizationHeader returns the Authorization header for a token. If the operator entered a name,
  * it uses Basic authentication, so that the audit log records the name instead of only "token".
+ * So it does for a token that a header cannot hold, which fetch would report as a network error.
  */
 function authorizationHeader(token, name) {
-  if (!name) return "Bearer " + token;
+  if (!name && !unusualCharacter.test(token)) return "Bearer " + token;
   return "Basic " + btoa(String.fromCharCode(...new TextEncoder().encode(name + ":" + token)));
+}
+
+/** describeInvalidToken points out what a word processor or a chat may have added to a token. */
+function describeInvalidToken(token) {
+  const [character] = token.match(unusualCharacter) ?? [];
+  if (!character) return "Invalid token.";
+  const code = character.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
+  return `Invalid token. It contains the character ${character} (U+${code}), so copy it again.`;
 }
 
 /**
@@ -172,7 +183,14 @@ export class AdminClient {
    * logged out, and then opens the login dialog.
    */
   shouldShowButton(route) {
-    return !this.loggedIn || this.isAllowed(route);
+    return (!this.loggedIn && !this.loginState.logged_in) || this.isAllowed(route);
+  }
+
+  /** describeNoAccess says why the page does not show something, such as "the accounts". */
+  describeNoAccess(subject) {
+    return this.loginState.logged_in
+      ? `Your role cannot view ${subject}.`
+      : `Log in to view ${subject}.`;
   }
 
   canForceBreakers() {
@@ -186,6 +204,10 @@ export class AdminClient {
     this.loginState = state;
     this.allowedRoutes = new Set(routes.data);
     setText($("login"), state.logged_in ? "Log out" : "Log in");
+    for (const view of ["accounts", "messages"]) {
+      $(view + "-login-hint").firstChild.textContent = this.describeNoAccess("the " + view) + " ";
+      setVisible("login-" + view, !state.logged_in);
+    }
     document.body.classList.toggle("login-required", Boolean(state.required));
     if (state.refusal) {
       for (const part of $("login-form").querySelectorAll(".fields, .buttons")) part.hidden = true;
@@ -236,7 +258,8 @@ export class AdminClient {
       if (!this.loginState.logged_in)
         throw new Error("The session was lost. Allow cookies, and connect to a single node.");
     } catch (error) {
-      setText($("login-error"), error.status === 401 ? "Invalid token." : error.message);
+      const text = error.status === 401 ? describeInvalidToken(token) : error.message;
+      setText($("login-error"), text);
       $("token").select();
       return;
     }

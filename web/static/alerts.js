@@ -2,7 +2,7 @@
 // The alerts below the headline of the status view.
 import { renderIfChanged } from "../portal/components.js";
 import { explainTrailingCause } from "./causes.js";
-import { $, el, setText, setTextWithCode, setVisible, syncList } from "./dom.js";
+import { $, el, setAttr, setText, setTextWithCode, setVisible, syncList } from "./dom.js";
 import { formatElapsed } from "./format.js";
 import { alertTitle, headlineAlert, severityClass } from "./health.js";
 import { accountLink } from "./router.js";
@@ -39,7 +39,9 @@ export function renderAlertAccount(element, alert) {
 export function renderAlerts(status, admin) {
   const alertsByName = Map.groupBy(
     [
-      ...(status.alerts ?? []).filter((alert) => alert !== headlineAlert(status)),
+      ...(status.alerts ?? [])
+        .filter((alert) => alert !== headlineAlert(status))
+        .map((alert) => (alert.ended ? { ...alert, severity: "ended" } : alert)),
       ...(status.silenced_alerts ?? []).map((alert) => ({ ...alert, severity: "silenced" })),
     ],
     (alert) => alert.name,
@@ -70,6 +72,7 @@ export function renderAlerts(status, admin) {
     setText(plain, summary.plain);
     renderAlertAccount(account, alert);
     setText(technical, summary.technical);
+    setAttr(remediation, "hidden", Boolean(alert.ended));
     setTextWithCode(remediation.firstElementChild, alert.remediation);
     admin.bindAlertButton(remediation.lastElementChild, alert);
   };

@@ -4,13 +4,13 @@ import { $, setAttr, basePath, setText, setTextWithCode } from "./dom.js";
 import { Feed } from "./feed.js";
 import { Chart } from "./chart.js";
 import { AdminClient, reloadPage } from "./admin.js";
-import { alertClassOf, iconPathsFor, summarizeHealth } from "./health.js";
+import { channelTag, iconPathsFor, summarizeHealth } from "./health.js";
 import { formatCompact, formatPercent, formatDuration } from "./format.js";
 import { EndpointsPanel } from "./endpoints.js";
 import { MessagesView } from "./messages.js";
 import { showAccount } from "./account.js";
 import { AccountsView } from "./accounts.js";
-import { renderDeliveries } from "./deliveries.js";
+import { isPartial, renderDeliveries } from "./deliveries.js";
 import { Router } from "./router.js";
 import { renderAlertAccount, renderAlerts } from "./alerts.js";
 import { initAuditLog } from "./audit.js";
@@ -73,10 +73,12 @@ const createChannelChart = (title, columnPrefix) =>
   });
 const priorities = ["critical", "high", "normal", "low"];
 const waitingChart = createChannelChart("Waiting", "waiting_");
+const sentChart = createChannelChart("Sent per minute", "sent_");
+const failedChart = createChannelChart("Failed per minute", "failed_");
 const deliveryCharts = [
-  createChannelChart("Sent per minute", "sent_"),
+  sentChart,
   waitingChart,
-  createChannelChart("Failed per minute", "failed_"),
+  failedChart,
   new Chart({
     title: "Time to send, p99",
     format: formatLatency,
@@ -243,12 +245,15 @@ function render() {
   // api_url has no host if the API listens on all addresses.
   admin.publicAPIURL = (status.api_url ?? "").replace("://:", `://${location.hostname}:`);
 
-  renderDeliveries(status, (channel) => alertClassOf(status, channel));
+  renderDeliveries(status, (channel) => channelTag(status, channel));
   const { uncounted, estimated } = status.deliveries;
   setText(
     waitingChart.element.querySelector("h3"),
     "Waiting" + (uncounted ? " (incomplete)" : estimated ? " (estimated)" : ""),
   );
+  const suffix = isPartial(status.deliveries.hour) ? " (incomplete)" : "";
+  setText(sentChart.element.querySelector("h3"), "Sent per minute" + suffix);
+  setText(failedChart.element.querySelector("h3"), "Failed per minute" + suffix);
 
   renderAlerts(status, admin);
   renderPipeline(status);

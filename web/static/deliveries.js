@@ -4,8 +4,18 @@ import { renderTag } from "../portal/components.js";
 import { $, el, setAttr, setText, setVisible, syncList } from "./dom.js";
 import { formatCompact, formatCount, formatDuration, formatPercent } from "./format.js";
 
-export const isChannelName = (name) =>
+const isChannelName = (name) =>
   ["email", "http", "sms", "webhook", "whatsapp"].includes(name);
+
+/** markBound marks a formatted number as a lower bound if isPartial. */
+export const markBound = (text, isPartial) => (isPartial ? "≥\u00a0" : "") + text;
+
+/** isPartial reports whether deliveries.hour or deliveries.minute has only lower bounds. */
+export const isPartial = (period) => Boolean(period?.uncounted_nodes);
+
+/** queryForFailed selects the messages that a channel's count of failures covers. */
+export const queryForFailed = (channel, deliveries) =>
+  isChannelName(channel) && { channel, failed_after: deliveries.hour?.start, callbacks: false };
 
 /**
  * formatWaiting formats a number of waiting messages, given its accuracy ({uncounted, estimated}).
@@ -66,26 +76,32 @@ function describeTimeToSend({ total, priorities = [] }) {
   return [formatMedian(hour), notes.join("\n")];
 }
 
-/** renderDeliveries colors a channel only with the class that alertClassOf returns for its name. */
-export function renderDeliveries(status, alertClassOf) {
+function describeUncountedNodes(hour) {
+  if (!isPartial(hour)) return "";
+  const nodes = hour.uncounted_nodes,
+    names = (nodes.length > 1 ? "nodes " : "node ") + nodes.join(", ");
+  return `. ≥ marks a lower bound: some counts of ${names} are missing.`;
+}
+
+/** renderDeliveries colors a channel only with the tag that tagOf returns for it. */
+export function renderDeliveries(status, tagOf) {
   const { deliveries } = status,
     { last_hour: hour, last_minute: minute, waiting } = deliveries.total;
-  setText(
-    $("deliveries-scope"),
-    (status.raft.members?.length > 1 ? "All nodes, last hour" : "Last hour") +
-      (status.uptime_seconds < 3600
-        ? ` (this node started counting ${formatDuration(status.uptime_seconds)} ago)`
-        : ""),
-  );
+  const scope = status.raft.members?.length > 1 ? "All nodes, last hour" : "Last hour";
+  setText($("deliveries-scope"), scope + describeUncountedNodes(deliveries.hour));
 
   const setMetric = (name, text, note) => {
     const tile = $("total-" + name);
     setText(tile.querySelector(".metric"), text);
     setText(tile.querySelector(".note"), note);
   };
-  const inLastMinute = (count) => formatCount(count) + " in the last minute";
-  setMetric("sent", formatCompact(hour.sent), inLastMinute(minute.sent));
-  setMetric("failed", formatCompact(hour.failed), inLastMinute(minute.failed));
+  for (const name of ["sent", "failed"]) {
+    setMetric(
+      name,
+      markBound(formatCompact(hour[name]), isPartial(deliveries.hour)),
+      markBound(formatCount(minute[name]), isPartial(deliveries.minute)) + " in the last minute",
+    );
+  }
   setMetric(
     "waiting",
     formatWaiting(waiting.count, deliveries, formatCompact),
@@ -109,27 +125,22 @@ export function renderDeliveries(status, alertClassOf) {
         el("th", { scope: "row" }, channel.name, " ", el("span")),
         ...["Sent", "Failed", "Waiting now", "Time to send"].map(createCountCell),
       ),
-    (row, channel) => renderChannelRow(row, channel, deliveries, alertClassOf(channel.name)),
+    (row, channel) => renderChannelRow(row, channel, deliveries, tagOf(channel)),
   );
 }
 
-function renderChannelRow(row, channel, accuracy, kind = "") {
+function renderChannelRow(row, channel, deliveries, tag) {
   const [name, sent, failed, waiting, time] = row.children,
     hour = channel.last_hour,
     isCallbacks = channel.name === "callbacks",
-    channelName = isCallbacks ? "webhook" : channel.name,
-    queryFor = (status) => ({
-      ...(isChannelName(channelName) && { channel: channelName }), // not for removed providers
-      status,
-      callbacks: isCallbacks || status === "queued",
-    });
+    formatIn = (period, count) => markBound(formatCount(count), isPartial(period));
 
-  renderTag(name.lastElementChild, { kind, label: kind && "Alert" });
+  renderTag(name.lastElementChild, tag);
   setCountCell(
     sent,
-    formatCount(hour.sent),
+    formatIn(deliveries.hour, hour.sent),
     [
-      hour.sent && formatCount(channel.last_minute.sent) + "/min",
+      hour.sent && formatIn(deliveries.minute, channel.last_minute.sent) + "/min",
       isCallbacks && "not in the totals",
     ]
       .filter(Boolean)
@@ -137,15 +148,19 @@ function renderChannelRow(row, channel, accuracy, kind = "") {
   );
   setCountCell(
     failed,
-    formatCount(hour.failed),
+    formatIn(deliveries.hour, hour.failed),
     describeFailureRate(hour),
-    hour.failed && queryFor(hour.top_failure),
+    hour.failed &&
+      (isCallbacks
+        ? { ...queryForFailed("webhook", deliveries), callbacks: true }
+        : queryForFailed(channel.name, deliveries)),
   );
   setCountCell(
     waiting,
-    isCallbacks ? "–" : formatWaiting(channel.waiting.count, accuracy),
+    isCallbacks ? "–" : formatWaiting(channel.waiting.count, deliveries),
     isCallbacks ? "counted as webhook" : describeWaiting(channel.waiting),
-    channel.waiting.count && queryFor("queued"),
+    channel.waiting.count &&
+      isChannelName(channel.name) && { channel: channel.name, outcome: "waiting", callbacks: true },
   );
   setCountCell(time, formatMedian(hour), describeP99(hour));
 }

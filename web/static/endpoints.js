@@ -5,6 +5,7 @@ import { renderIfChanged } from "../portal/components.js";
 import { explainCause } from "./causes.js";
 import { $, el, setAttr, setText } from "./dom.js";
 import { formatCount, formatDateTime, pluralize } from "./format.js";
+import { Latest } from "./latest.js";
 import { accountLink } from "./router.js";
 import { syncShortList } from "./shortlist.js";
 
@@ -13,6 +14,8 @@ const formatOnOneLine = (time) => formatDateTime(time).replaceAll(" ", "\u00a0")
 
 /** EndpointsPanel renders the webhook endpoints panel and the lists of failing customers. */
 export class EndpointsPanel {
+  latest = new Latest();
+
   constructor(admin) {
     this.admin = admin;
     $("endpoints-details").addEventListener("toggle", () => this.loadFailingEndpoints());
@@ -44,29 +47,36 @@ export class EndpointsPanel {
   }
 
   /** loadFailingEndpoints fills the expandable list. It does nothing while the list is collapsed. */
-  async loadFailingEndpoints() {
+  loadFailingEndpoints() {
     if (!$("endpoints-details").open) return;
     if (!this.admin.isAllowed("GET /endpoints")) {
       this.renderReceivers($("endpoints"), []);
-      setText($("endpoints-note"), "Log in with the role viewer or higher to view the endpoints.");
+      setText($("endpoints-note"), this.admin.describeNoAccess("the endpoints"));
       return;
     }
 
-    try {
-      const endpoints = (await this.admin.request("GET /endpoints")).data ?? [],
-        listed = endpoints.slice(0, maxListedEndpoints);
-      this.renderReceivers($("endpoints"), listed.map(endpointToReceiver));
-      setText(
-        $("endpoints-note"),
-        endpoints.length > listed.length
-          ? `Showing the first ${maxListedEndpoints} of ${formatCount(endpoints.length)}. Run forebay endpoint list to see them all.`
-          : listed.length === 0
-            ? "No endpoints are failing now."
-            : "",
-      );
-    } catch (error) {
-      setText($("endpoints-note"), "Could not load the endpoints: " + error.message);
-    }
+    this.latest.run(
+      (signal) => this.admin.request("GET /endpoints", { signal }),
+      ({ data }) => this.renderFailingEndpoints(data ?? []),
+      (error) => {
+        this.renderReceivers($("endpoints"), []);
+        setText($("endpoints-note"), "Could not load the endpoints: " + error.message);
+      },
+    );
+  }
+
+  renderFailingEndpoints(endpoints) {
+    const listed = endpoints.slice(0, maxListedEndpoints);
+    this.renderReceivers($("endpoints"), listed.map(endpointToReceiver));
+    setText(
+      $("endpoints-note"),
+      endpoints.length > listed.length
+        ? `Showing the first ${maxListedEndpoints} of ${formatCount(endpoints.length)}. ` +
+            "Run forebay endpoint list to see them all."
+        : listed.length === 0
+          ? "No endpoints are failing now."
+          : "",
+    );
   }
 
   /**
@@ -88,7 +98,7 @@ export class EndpointsPanel {
           el(
             "span",
             { class: "actions" },
-            el("a", { href: "messages?" + messageQueryFor(receiver), "data-view": true }),
+            el("a", { "data-view": true }),
             el(
               "button",
               {
@@ -119,6 +129,7 @@ export class EndpointsPanel {
         setText(plain, cause.plain);
         setText(technical, cause.technical);
 
+        setAttr(link, "href", "messages?" + messageQueryFor(receiver));
         setText(
           link,
           receiver.messages
@@ -144,7 +155,10 @@ export class EndpointsPanel {
 const messageQueryFor = (receiver) =>
   new URLSearchParams(
     receiver.endpoint
-      ? { endpoint: receiver.endpoint }
+      ? {
+          endpoint: receiver.endpoint,
+          ...(receiver.messages > 0 && { status: "queued", callbacks: true }),
+        }
       : receiver.provider
         ? { account: receiver.account, status: "queued" }
         : { contains: "//" + receiver.host, channel: "webhook", status: "queued", callbacks: true },

@@ -1,7 +1,7 @@
 // The health summary at the top of the status page: a headline, details, and what to do.
-import { explainTrailingCause } from "./causes.js";
-import { formatWaiting } from "./deliveries.js";
-import { formatDateTime, formatElapsed, pluralize, sumValues, formatDuration } from "./format.js";
+import { explainCause, explainTrailingCause } from "./causes.js";
+import { formatWaiting, isPartial } from "./deliveries.js";
+import { formatDateTime, formatElapsed, formatNames, pluralize, sumValues } from "./format.js";
 
 // The SVG paths of the health icon for each state: [background shape, symbol].
 const iconPaths = {
@@ -41,7 +41,9 @@ const headlines = {
         ? "The store is rejecting writes."
         : status.store.up
           ? "The database is rejecting writes."
-          : "The database is down.",
+          : status.store.read_only
+            ? "The database is read-only."
+            : "The database is down.",
   database_unsafe: (status, { subject }) =>
     subject === "lost commits"
       ? "The database has lost recent changes."
@@ -85,9 +87,14 @@ const headlines = {
   messages_missing: () => "Messages are missing.",
 };
 
-/** alertTitle returns an alert's headline without the final period. */
-export const alertTitle = (status, alert) =>
-  (headlines[alert.name]?.(status, alert) ?? alert.name.replaceAll("_", " ")).replace(/\.$/, "");
+/**
+ * alertTitle returns an alert's headline without the final period. The headlines depend on the
+ * current status, which says nothing about a problem that has ended.
+ */
+export function alertTitle(status, alert) {
+  const headline = alert.ended ? undefined : headlines[alert.name]?.(status, alert);
+  return (headline ?? alert.name.replaceAll("_", " ")).replace(/\.$/, "");
+}
 
 export const severityClass = { critical: "bad", warning: "warn" };
 
@@ -95,28 +102,32 @@ const providerAlertNames = ["channel_stopped", "messages_rejected", "breaker_for
 
 /** alertsOfProvider returns the alerts by which one of subjects does not deliver, worst first. */
 export const alertsOfProvider = (alerts, subjects) =>
-  (alerts ?? []).filter(({ name, subject }) =>
-    name === "webhooks_failing"
-      ? subjects.includes("webhook")
-      : providerAlertNames.includes(name) && subjects.includes(subject),
+  (alerts ?? []).filter(
+    ({ name, subject, ended }) =>
+      !ended &&
+      (name === "webhooks_failing"
+        ? subjects.includes("webhook")
+        : providerAlertNames.includes(name) && subjects.includes(subject)),
   );
 
-/** alertClassOf returns the CSS class of the worst alert about a channel's providers, if any. */
-export function alertClassOf(status, channel) {
-  const providers = (status.channels ?? [])
-    .filter(
-      (provider) => (provider.channel ?? provider.name) === (channel === "sms" ? "http" : channel),
-    )
-    .map((provider) => provider.name);
-  return severityClass[alertsOfProvider(status.alerts, providers)[0]?.severity];
+/** failureOf returns the provider's entry in status.failing_providers, if it has one. */
+export const failureOf = (status, name) =>
+  status.failing_providers?.find(({ provider }) => provider === name);
+
+/** channelTag returns the tag for an entry of status.deliveries.channels. It is usually empty. */
+export function channelTag(status, { name, providers = name === "webhook" ? [name] : [] }) {
+  const [alert] = alertsOfProvider(status.alerts, providers);
+  if (alert) return { kind: severityClass[alert.severity], label: "Alert" };
+  const isFailing = providers.some((provider) => failureOf(status, provider));
+  return isFailing ? { kind: "warn", label: "Failing" } : { kind: "", label: "" };
 }
 
 /**
  * headlineAlert returns the alert that the headline describes, or undefined. That is the most
- * severe alert. An unready node's headline shows status.reason instead.
+ * severe alert whose problem lasts. An unready node's headline shows status.reason instead.
  */
 export const headlineAlert = (status) =>
-  status.health === "unready" ? undefined : status.alerts?.[0];
+  status.health === "unready" ? undefined : status.alerts?.find((alert) => !alert.ended);
 
 /**
  * summarizeHealth returns {state, title, detail, technical, remediationTitle, remediation, alert}.
@@ -167,7 +178,7 @@ export function summarizeHealth(status, connectionState) {
     const otherAlertCount = status.alerts.length - 1,
       summary = explainTrailingCause(alert.summary);
     return {
-      state: status.alerts.some((a) => a.severity === "critical") ? "bad" : "warn",
+      state: status.alerts.some((a) => a.severity === "critical" && !a.ended) ? "bad" : "warn",
       title: headlines[alert.name]?.(status, alert) ?? alertTitle(status, alert) + ".",
       detail: [
         stripRepeatedTitle(alertTitle(status, alert), summary.plain),
@@ -183,6 +194,18 @@ export function summarizeHealth(status, connectionState) {
       technical: summary.technical,
       alert,
     };
+  }
+
+  if (status.health !== "unready") {
+    if (status.failing_providers) return summarizeFailingProviders(status);
+    if (status.alerts?.length) {
+      return {
+        state: "warn",
+        title: "Forebay is recovering.",
+        detail: "A problem has just ended. Its alert resolves in a few seconds, unless it returns.",
+        remediation: "",
+      };
+    }
   }
 
   if (status.health !== "ready") {
@@ -208,6 +231,27 @@ export function summarizeHealth(status, connectionState) {
   };
 }
 
+/** summarizeFailingProviders describes failures that are too few for an alert. */
+function summarizeFailingProviders(status) {
+  const names = status.failing_providers.map(({ provider }) => provider),
+    [{ provider, since, cause }] = status.failing_providers,
+    { plain, technical } = explainCause(cause);
+  return {
+    state: "warn",
+    title:
+      names.length > 1
+        ? `Providers ${formatNames(names)} are failing.`
+        : `Provider ${provider} is failing.`,
+    detail:
+      `The latest messages for ${provider} have failed, and none has arrived since ` +
+      `${formatDateTime(since)}. ${plain}`,
+    technical,
+    remediation:
+      "Open the failed or waiting messages below to see the provider's responses. " +
+      "This notice ends when a message arrives.",
+  };
+}
+
 /** stripRepeatedTitle shortens a summary of the form "TITLE, so REST" to the capitalized REST. */
 function stripRepeatedTitle(title, summary) {
   const prefix = title + ", so ";
@@ -227,7 +271,9 @@ function describeTraffic({ deliveries }) {
       countText
     ] ?? `${countText} ${count === 1 ? "delivery is" : "deliveries are"} waiting.`;
   const { sent } = deliveries.total.last_minute;
-  return `${pluralize(sent, "message", "messages")} sent in the last minute. ${waiting}`;
+  const traffic = `${pluralize(sent, "message", "messages")} sent in the last minute. ${waiting}`;
+  if (!isPartial(deliveries.minute)) return traffic;
+  return sent ? "At least " + traffic : waiting;
 }
 
 /**

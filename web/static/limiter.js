@@ -1,8 +1,9 @@
 // @ts-check
 // The node view's panel of rate limits.
 import { renderIfChanged } from "../portal/components.js";
+import { markBound } from "./deliveries.js";
 import { $, el, setText, setVisible, syncDescriptionList, syncList } from "./dom.js";
-import { formatCount, formatRate } from "./format.js";
+import { formatCount, formatDuration, formatRate } from "./format.js";
 import { accountLink } from "./router.js";
 
 /** @import { AccountTraffic, Status } from "../status.js" */
@@ -25,11 +26,14 @@ export function renderLimiter({ limiter }) {
   const renderRow = (row, usage) => {
     const plan = ` (${usage.plan})`;
     renderIfChanged(row.children[0], plan, () => [accountLink(usage.account), plan]);
-    setText(row.children[1], formatCount(usage.rate));
+    setText(row.children[1], markBound(formatCount(usage.rate), limiter.top_accounts_partial));
     setText(row.children[2], formatCount(usage.limit));
   };
 
-  const topAccounts = limiter.top_accounts ?? [];
+  const { window_seconds: seconds = 60 } = limiter,
+    topAccounts = limiter.top_accounts ?? [];
+  const period = seconds === 60 ? "minute" : formatDuration(seconds);
+  setText($("top-accounts-window"), "Last " + period);
   setVisible("top-accounts-table", topAccounts.length);
   syncList(
     $("top-accounts"),

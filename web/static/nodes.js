@@ -1,5 +1,6 @@
 // @ts-check
 // The node view's table of the cluster's nodes.
+import { markBound } from "./deliveries.js";
 import { $, el, setAttr, setText, setVisible, syncList } from "./dom.js";
 import { formatCount, formatDuration, formatRate, pluralize } from "./format.js";
 
@@ -92,7 +93,7 @@ function renderTotal(row, members) {
   const total = (/** @type {"rate" | "backlog" | "unsent"} */ field) =>
     counted.reduce((sum, { summary }) => sum + summary[field], 0);
   [formatRate(total("rate")), formatCount(total("backlog")), formatCount(total("unsent"))].forEach(
-    (text, i) => setText(row.children[i + 2], text),
+    (text, i) => setText(row.children[i + 2], markBound(text, counted.length < members.length)),
   );
 }
 

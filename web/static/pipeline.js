@@ -16,10 +16,13 @@ import {
   sumValues,
 } from "./format.js";
 
-/** @import { Provider, Status } from "../status.js" */
+/** @import { Provider, Status, Store } from "../status.js" */
 
 const priorities = ["critical", "high", "normal", "low"];
 const quantiles = /** @type {const} */ (["p50", "p90", "p99"]);
+
+/** @param {Store} store */
+const describeOutage = (store) => (store.read_only ? "read-only" : "down");
 
 /**
  * renderPipeline shows a headline metric for each stage: intake, WAL, store and delivery.
@@ -61,7 +64,9 @@ export function renderPipeline(status) {
       : status.store.up
         ? `batch of ${formatCount(status.store.batch_size)}` +
           (status.store.latency.p50 > 0 ? ` in ${formatDuration(status.store.latency.p50)}` : "")
-        : (status.store.waiting_for_cluster ? "awaiting the cluster" : "database down") +
+        : (status.store.waiting_for_cluster
+            ? "awaiting the cluster"
+            : "database " + describeOutage(status.store)) +
           (status.store.down_since
             ? " for " + formatElapsed(status.store.down_since, status.at)
             : ""),
@@ -170,12 +175,13 @@ export function renderBacklog(status) {
 export function renderStore(status) {
   const pool = status.store.pool,
     cause = explainCause(status.store.down_since ? status.store.detail : "");
-  const isWaiting = status.store.waiting_for_cluster;
+  const isWaiting = status.store.waiting_for_cluster,
+    outage = describeOutage(status.store);
   syncDescriptionList($("store"), [
     ["Type", status.store.kind === "postgres" ? "PostgreSQL" : "embedded"],
-    ["State", status.store.up ? "up" : isWaiting ? "waiting for the cluster" : "down"],
+    ["State", status.store.up ? "up" : isWaiting ? "waiting for the cluster" : outage],
     [
-      isWaiting ? "Waiting for" : "Down for",
+      isWaiting ? "Waiting for" : status.store.read_only ? "Read-only for" : "Down for",
       status.store.down_since ? formatElapsed(status.store.down_since, status.at) : "",
     ],
     ["Cause", cause.plain || cause.technical],

@@ -1,9 +1,10 @@
 // @ts-check
 // The node view's panel of providers.
 import { breakerTagClasses, indexBreakerStates } from "./breakers.js";
-import { isChannelName } from "./deliveries.js";
+import { isPartial, markBound, queryForFailed } from "./deliveries.js";
 import { $, el, setAttr, setText, setVisible } from "./dom.js";
 import { formatCount, formatDateTime, formatRate } from "./format.js";
+import { searchURL } from "./router.js";
 import { syncShortList } from "./shortlist.js";
 
 /** @import { Provider, Status } from "../status.js" */
@@ -37,11 +38,12 @@ const urgency = (provider) => (isHealthy(provider) ? -1 : provider.queued + prov
  */
 export function renderProviders(status) {
   const breakerStateOf = indexBreakerStates(status),
-    failing = new Set(
-      [...(status.alerts ?? []), ...(status.silenced_alerts ?? [])]
-        .filter((alert) => alert.name === "messages_rejected")
+    failing = new Set([
+      ...(status.failing_providers ?? []).map(({ provider }) => provider),
+      ...[...(status.alerts ?? []), ...(status.silenced_alerts ?? [])]
+        .filter((alert) => alert.name === "messages_rejected" && !alert.ended)
         .map((alert) => alert.subject),
-    );
+    ]);
   const providers = (status.channels ?? []).map((provider) => ({
     ...provider,
     tag: providerTag(provider, breakerStateOf(provider), failing.has(provider.name)),
@@ -54,31 +56,27 @@ export function renderProviders(status) {
 
   /** @type {(row: Element, provider: TaggedProvider) => void} */
   const renderRow = (row, provider) => {
-    const [tag, note] = row.firstElementChild.children;
+    const [name, rate, queued, deferred, failed] = row.children,
+      [tag, note] = name.children;
     tag.className = "tag " + provider.tag[0];
     setText(tag, provider.tag[1]);
     setText(note, provider.note);
 
-    const topFailure = status.deliveries.channels.find(({ name }) => name === provider.name)
-      ?.last_hour.top_failure;
-    [
-      [formatRate(provider.rate)],
-      [formatCount(provider.queued + provider.in_flight), "queued"],
-      [formatCount(provider.deferred)],
-      [formatCount(provider.failed), topFailure || "failed"],
-    ].forEach(([text, messageStatus], i) => {
-      const link = row.children[i + 1].firstElementChild;
-      setText(link, text);
-      // Messages can be searched by channel, but not by provider. Any provider can be named sms.
-      setAttr(
-        link,
-        "href",
-        messageStatus && text !== "0" && isChannelName(provider.name) && provider.name !== "sms"
-          ? `messages?channel=${provider.name}&status=${messageStatus}` +
-              (provider.name === "webhook" && messageStatus === "queued" ? "&callbacks=true" : "")
-          : false,
-      );
-    });
+    setText(rate, formatRate(provider.rate));
+    setText(queued, formatCount(provider.queued + provider.in_flight));
+    setText(deferred, formatCount(provider.deferred));
+
+    // Messages can be searched by channel, but not by provider or by node. So only the failures
+    // have a link, and only if they are all of the channel's.
+    const { deliveries } = status,
+      link = failed.firstElementChild,
+      channel = deliveries.channels.find(({ name }) => name === provider.channel),
+      query =
+        provider.failed > 0 &&
+        provider.failed === channel?.last_hour.failed &&
+        queryForFailed(channel.name, deliveries);
+    setText(link, markBound(formatCount(provider.failed), isPartial(deliveries.hour)));
+    setAttr(link, "href", query && searchURL(query));
   };
 
   setVisible("panel-channels", providers.length);
@@ -92,7 +90,6 @@ const createRow = (provider) =>
     "tr",
     {},
     el("th", { scope: "row" }, provider.name, " ", el("span"), el("small")),
-    ...Array.from({ length: 4 }, () =>
-      el("td", { class: "numeric" }, el("a", { "data-view": true })),
-    ),
+    ...Array.from({ length: 3 }, () => el("td", { class: "numeric" })),
+    el("td", { class: "numeric" }, el("a", { "data-view": true })),
   );

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 
@@ -20,7 +21,7 @@ import (
 func sampleDeliveries() jsonObject {
 	channel := func(name string, perMinute, failed, waiting int, p50 float64) monitor.ChannelDeliveries {
 		times := monitor.Quantiles{P50: p50, P99: 6 * p50}
-		return monitor.ChannelDeliveries{Name: name,
+		return monitor.ChannelDeliveries{Name: name, Providers: []string{name},
 			LastMinute: monitor.OutcomeSummary{Sent: perMinute, Failed: failed},
 			LastHour: monitor.OutcomeSummary{
 				Sent: 59 * perMinute, Failed: 57 * failed, TimeToSend: times,
@@ -29,7 +30,8 @@ func sampleDeliveries() jsonObject {
 	}
 	total := channel("", 230_806, 64, 1187, .181)
 	total.Waiting.OldestSeconds = 8.02
-	return jsonObject{"total": total, "channels": []monitor.ChannelDeliveries{
+	hour := monitor.Period{Start: timeAgo(time.Hour)}
+	return jsonObject{"total": total, "hour": hour, "channels": []monitor.ChannelDeliveries{
 		channel("email", 43_381, 21, 243, .431),
 		channel("webhook", 159_873, 37, 802, .128),
 		channel("whatsapp", 27_552, 6, 142, .304)}}
@@ -115,6 +117,7 @@ func TestOnlyAlertsColorAChannel(t *testing.T) {
 		relay := status["channels"].([]jsonObject)[0]
 		relay["name"], relay["channel"] = "relay", "email"
 		channels := status["deliveries"].(jsonObject)["channels"].([]monitor.ChannelDeliveries)
+		channels[0].Providers = []string{"relay"}
 		channels[0].LastMinute.Sent, channels[1].LastMinute.Sent = 0, 0
 		if tc.alert != "" {
 			status["alerts"] = []jsonObject{alert(tc.alert, tc.subject, "critical", "A.", "B.", 0)}

@@ -347,8 +347,8 @@ func healthyStatus() jsonObject {
 			"pool":    jsonObject{"acquired": 3, "idle": 9, "opening": 0, "max": 200},
 		},
 		"channels": []jsonObject{
-			{"name": "email", "rate": 241.0, "breaker": "closed", "queued": 3, "in_flight": 2, "deferred": 0,
-				"sent": 812_344, "failed": 112},
+			{"name": "email", "channel": "email", "rate": 241.0, "breaker": "closed", "queued": 3, "in_flight": 2,
+				"deferred": 0, "sent": 812_344, "failed": 1197},
 			{"name": "webhook", "rate": 888.0, "breaker": "closed", "queued": 11, "in_flight": 8, "deferred": 12,
 				"sent": 2_112_002, "failed": 4031},
 			{"name": "whatsapp", "rate": 153.0, "breaker": "closed", "queued": 6, "in_flight": 6, "deferred": 0,

@@ -166,3 +166,24 @@ func TestLoginWorksThroughProxyWithoutTLS(t *testing.T) {
 	runActions(t, ctx, browsertest.Navigate(proxyURL+"/status.json")) // fails on a Basic challenge
 	waitForText(t, ctx, "body", "log in on the status page")
 }
+
+func TestTokenWithACurlyQuoteIsCalledInvalid(t *testing.T) {
+	n, ctx := appliancetest.Start(t), newBrowserTab(t)
+	token := createToken(t, n, admin.RoleViewer)
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/"))
+	waitForText(t, ctx, "#login-title", "Log in")
+	runActions(t, ctx, chromedp.SendKeys("#token", token+"”"+kb.Enter))
+	waitForText(t, ctx, "#login-error", "Invalid token. It contains the character ”")
+}
+
+func TestUserWhoIsLoggedInIsNotToldToLogIn(t *testing.T) {
+	n, ctx := appliancetest.Start(t), newBrowserTab(t)
+	token := createToken(t, n, admin.RoleMetrics)
+	runActions(t, ctx, browsertest.Navigate(n.OpsURL+"/"))
+	enterToken(t, ctx, token)
+	for _, path := range []string{"/messages", "/accounts", "/accounts?id=acme"} {
+		runActions(t, ctx, browsertest.Navigate(n.OpsURL+path))
+		waitForText(t, ctx, "main", "Your role cannot view")
+		waitFor(t, ctx, `!/log in/i.test(document.body.innerText)`)
+	}
+}

@@ -95,13 +95,13 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 		`/^whatsapp healthy throttled until .*\d\d:\d\d.*,email stopped channel_auth,webhook `+
 			`healthy$/.test([...document.querySelectorAll("#channels tr")].map((row) => `+
 			`row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
-	// Check three things: the detail text does not repeat the headline, each message count links to
-	// a list of those messages, and the page offers to retry the open circuit breaker.
+	// Check three things: the detail text does not repeat the headline, a count has a link only if a
+	// search finds just those messages, and the page offers to retry the open breaker.
 	waitFor(
 		t,
 		ctx,
 		`document.getElementById("health-detail").textContent === "Its circuit breaker is open and its messages stay queued. Nothing is listening at that address." && document.getElementById("delivery-note").textContent === "3 messages waiting for email"
-		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`,
+		&& document.querySelector('#channels a[href^="messages?channel=email&failed_after="]').textContent === "1,197" && document.querySelectorAll("#channels a[href]").length === 1 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`,
 	)
 	// A channel's name and its state must be separated by a space, or screen readers would read
 	// them as one word.
