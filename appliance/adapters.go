@@ -173,7 +173,7 @@ func (s accountSource) Period(length time.Duration) monitor.Period {
 }
 
 func (s accountSource) ListUnhealthyEndpoints() []*endpoint.Endpoint {
-	_, unhealthy := s.node.cluster.Endpoints.CountAndListUnhealthy()
+	_, unhealthy := s.node.router.Endpoints().CountAndListUnhealthy()
 	return unhealthy
 }
 

@@ -3,7 +3,6 @@ package sink
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
 	"forebay/wal/compat"
@@ -57,10 +56,6 @@ type DeliveryOutcome struct {
 	Duration time.Duration
 }
 
-// FailureStatuses lists the statuses of the outcomes that are failures.
-var FailureStatuses = []message.Status{
-	message.Failed, message.Undelivered, message.Rejected, message.Expired, message.Suppressed}
-
 // deliveryOutcomeOf returns the outcome that r has in the state s.
 func deliveryOutcomeOf(r *message.Record, s *message.State) DeliveryOutcome {
 	switch s.Status {
@@ -68,7 +63,7 @@ func deliveryOutcomeOf(r *message.Record, s *message.State) DeliveryOutcome {
 		sentAt := cmp.Or(s.SentAt, time.Now())
 		return DeliveryOutcome{Status: s.Status, At: sentAt, Duration: timeSinceDue(r, sentAt)}
 	}
-	if slices.Contains(FailureStatuses, s.Status) {
+	if s.Status.IsFailure() {
 		return DeliveryOutcome{Status: s.Status, At: cmp.Or(s.FailedAt, time.Now())}
 	}
 	return DeliveryOutcome{}

@@ -141,8 +141,8 @@ type Store interface {
 	ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error)
 
 	// ResendHistories returns, for each group, a summary of the group's stored resends. The
-	// deliveries of a resent event count as resends. The summary does not include the original
-	// message that was resent.
+	// deliveries of a resent event count as resends. The summary includes the original message only
+	// if message.ResendHistory.DependsOnOriginal.
 	ResendHistories(
 		ctx context.Context, groups []message.ResendGroup,
 	) ([]message.ResendHistory, error)

@@ -117,6 +117,16 @@ func (id ID) deliveryID(n int) ID {
 	return id
 }
 
+// DeliveryIDs yields the IDs that an event's deliveries can have, in the order in which they are
+// used.
+func (id ID) DeliveryIDs() iter.Seq[ID] {
+	return func(yield func(ID) bool) {
+		for n := 1; n < 1<<16 && yield(id.deliveryID(n)); {
+			n++
+		}
+	}
+}
+
 // eventIDRange returns the half-open range [first, end) that contains the IDs of an event and all
 // of its deliveries.
 func (id ID) eventIDRange() (first, end ID) {

@@ -108,3 +108,9 @@ func (s Status) IsPending() bool { return (s >= Accepted && s <= Sending) || s =
 func (s Status) IsSuccessful() bool {
 	return s == Sent || s == Delivered || s == Read || s == Stored
 }
+
+// FailureStatuses lists the statuses of a message that should have arrived, and has not.
+var FailureStatuses = []Status{Failed, Undelivered, Rejected, Expired, Suppressed}
+
+// IsFailure reports whether the status is one of FailureStatuses.
+func (s Status) IsFailure() bool { return slices.Contains(FailureStatuses, s) }

@@ -19,7 +19,6 @@ import (
 	"forebay/appliance/internal/tracking"
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
@@ -98,7 +97,7 @@ func fallbackInUse(fields map[string]*jsonNode) map[string]*jsonNode {
 	own, _ := message.ParseStatus(formatCell(fields["status"]))
 	switch status, _ := message.ParseStatus(formatCell(fallback["status"])); {
 	case !status.Valid(), status == message.Canceled, own == message.Delivered, own == message.Read,
-		status == message.Scheduled && !slices.Contains(sink.FailureStatuses, own):
+		status == message.Scheduled && !slices.Contains(message.FailureStatuses, own):
 		return nil
 	}
 	return fallback

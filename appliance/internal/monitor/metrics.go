@@ -49,7 +49,7 @@ func NewOutcomeMetrics(registerer prometheus.Registerer) *OutcomeMetrics {
 		for priority := range message.Priority(message.NumPriorities) {
 			m.timeToSend.WithLabelValues(channel, priority.String())
 		}
-		for _, status := range sink.FailureStatuses {
+		for _, status := range message.FailureStatuses {
 			m.failed.WithLabelValues(channel, status.String(), "false")
 			m.failed.WithLabelValues(channel, status.String(), "true")
 		}

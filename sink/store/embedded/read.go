@@ -621,6 +621,16 @@ func (d *database) ResendHistories(
 					return err
 				}
 			}
+
+			if !histories[i].DependsOnOriginal() {
+				continue
+			}
+			original, err := snap.readOriginal(group)
+			if err = d.treatCorruptAsNotFound(err); err == nil {
+				histories[i].AddOriginal(&original.Record)
+			} else if !errors.Is(err, sink.ErrNotFound) {
+				return err
+			}
 		}
 		return nil
 	})
@@ -628,6 +638,19 @@ func (d *database) ResendHistories(
 		return nil, fmt.Errorf("find resends: %w", err)
 	}
 	return histories, nil
+}
+
+// readOriginal returns the envelope of the first message of a group, which may be the delivery of
+// an event, or sink.ErrNotFound.
+func (snap *snapshot) readOriginal(group message.ResendGroup) (record, error) {
+	r, err := snap.readEnvelope(group.OriginalID)
+	for id := range group.OriginalID.DeliveryIDs() {
+		if err != nil || r.ResendGroup() == group {
+			return r, err
+		}
+		r, err = snap.readEnvelope(id)
+	}
+	return record{}, sink.ErrNotFound
 }
 
 // Usage implements sink.Store. The results need no sorting, because the usage keys in Badger are

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
+	"forebay/raftstate/endpoint"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -75,12 +76,14 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 			AND ($14 = '' OR strpos(lower(client_ref), lower($14)) > 0
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
+			AND (NOT $23 OR derived AND event IS NULL)
 			AND ($16::bool IS NULL OR test = $16)
 			AND ($17 = '' OR type = $17)
 			AND ($18::uuid IS NULL OR coalesce(resend_of, event, id) = $18)
 			AND ($19 = '' OR channel = 'webhook'
 				AND (recipient = ANY($20::text[]) OR recipient ~* $19))
 			AND (NOT $21 OR ` + isPendingSQL + `)
+			AND ($22::timestamptz IS NULL OR failed_at >= $22)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
 	FROM (%s) scanned) examined
 	WHERE selected OR is_last LIMIT $11`
@@ -90,7 +93,7 @@ const isPendingSQL = "status IN ('accepted', 'scheduled', 'queued', 'sending')"
 
 // filterColumns lists the columns, other than id, that the filters of listMessagesSQL read.
 const filterColumns = "account, status, scheduled_at, channel, recipient, client_ref, derived, " +
-	"event, other_to, cc_bcc, test, type, resend_of"
+	"event, other_to, cc_bcc, test, type, resend_of, failed_at"
 
 // hostURLPattern returns a regular expression that matches every URL on the filter's host, and few
 // other URLs. URLs are stored as the client wrote them, and SQL cannot compute the canonical form
@@ -139,7 +142,8 @@ func chooseListIndex(q *message.Query) listIndex {
 		return listIndex{firstColumn: "account", condition: ofAccount + isPendingSQL}
 	case q.ClientRef != "":
 		return listIndex{"client_ref", "client_ref = ANY(ARRAY[$6])", true}
-	case q.To != "":
+	// An endpoint usually has many more messages than its account has failures.
+	case q.To != "" && (q.Account == "" || !q.Status.IsFailure() || !endpoint.IsID(q.To)):
 		return listIndex{recipient,
 			"recipient IS NOT NULL AND " + recipient + " = ANY(ARRAY[lower(left($5, 200))])", true}
 	case q.Account != "" && q.Status.IsPending():
@@ -317,7 +321,8 @@ func (s *Store) searchIDs(
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids),
 			q.MatchCCAndBCC,
 			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks, isTest,
-			q.Type, (*zeronull.UUID)(&q.WebhookID), hostPattern, hostEndpointIDs, q.Pending)
+			q.Type, (*zeronull.UUID)(&q.WebhookID), hostPattern, hostEndpointIDs, q.Pending,
+			zeronull.Timestamptz(q.FailedAfter), q.OnlyCallbacks)
 		if err != nil {
 			return nil, nextCursor, err
 		}
@@ -350,50 +355,4 @@ func (s *Store) ListCallbacks(ctx context.Context, ids []message.ID) ([]message.
 	return s.queryEnvelopesInTx(ctx, "list_callbacks",
 		"/* list_callbacks */ SELECT "+envelopeSelectList+` FROM messages
 		WHERE client_ref = ANY($1) AND derived AND event IS NULL`, refs)
-}
-
-// findResendsSQL selects the resends in each requested message.ResendGroup, together with the
-// group's position in the argument arrays. OFFSET 0 makes the planner look up each group in the
-// index messages_resend_of.
-const findResendsSQL = `/* find_resends */ SELECT n, id, status, coalesce(idempotency_key, '')
-	FROM unnest($1::uuid[], $2::text[], $3::bool[])
-		WITH ORDINALITY AS wanted (original, recipient, test, n),
-	LATERAL (SELECT id, status, idempotency_key FROM messages m
-		WHERE resend_of = original AND coalesce(m.recipient, '') = wanted.recipient
-		AND m.test = wanted.test OFFSET 0) resends`
-
-// ResendHistories implements sink.Store.
-func (s *Store) ResendHistories(
-	ctx context.Context, groups []message.ResendGroup,
-) ([]message.ResendHistory, error) {
-	var originals []message.ID
-	var recipients []string
-	var isTestByGroup []bool
-	for _, g := range groups {
-		originals = append(originals, g.OriginalID)
-		recipients = append(recipients, sanitizeText(g.To))
-		isTestByGroup = append(isTestByGroup, g.Test)
-	}
-
-	histories := make([]message.ResendHistory, len(groups))
-	err := s.runTx(ctx, "find_resends", func(ctx context.Context, conn *pgx.Conn) error {
-		// The error from Query can be ignored here, because ForEachRow below returns it.
-		rows, _ := conn.Query(ctx, findResendsSQL, originals, recipients, isTestByGroup)
-		var position int // the group's position in groups, counting from 1
-		var status string
-		var r message.Record
-		targets := []any{&position, &r.ID, &status, &r.IdempotencyKey}
-		_, err := pgx.ForEachRow(rows, targets, func() error {
-			r.ResendOf = originals[position-1]
-			r.Status, _ = message.ParseStatus(status)
-			histories[position-1].Add(&r)
-			return nil
-		})
-		return err
-	})
-
-	if err != nil {
-		return nil, err
-	}
-	return histories, nil
 }

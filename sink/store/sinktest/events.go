@@ -219,18 +219,20 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	check("no resends")
 
 	first := insertResend(event.EndpointDeliveries()[0].CopyForResend(time.Now()), message.Failed)
-	want[0].LastResendID = first.ID
-	check("failed resend")
+	want[0] = message.ResendHistory{Pending: true, LastResendID: first.ID, FailedResendID: first.ID}
+	check("failed resend of a pending original")
 
 	m = first.CopyForResend(time.Now())
 	m.Test = true
-	want[2] = message.ResendHistory{Arrived: true, LastResendID: insertResend(m, message.Delivered).ID}
+	test := insertResend(m, message.Delivered)
+	want[2] = message.ResendHistory{Arrived: true, LastResendID: test.ID, ArrivedResendID: test.ID}
 	check("test resend")
 
 	m = first.CopyForResend(time.Now())
 	m.SetResendIdempotencyKey(first.ID, &want[0], true)
 	forced := insertResend(m, message.Delivered)
-	want[0] = message.ResendHistory{Arrived: true, LastResendID: forced.ID, LastForcedResendID: forced.ID}
+	want[0] = message.ResendHistory{Arrived: true, LastResendID: forced.ID, LastForcedResendID: forced.ID,
+		ArrivedResendID: forced.ID, FailedResendID: first.ID}
 	check("forced resend of a resend")
 
 	m = event.CopyForResend(time.Now())
@@ -242,12 +244,14 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 		t.Fatalf("the resent event has %d deliveries, want 1", len(handedOff))
 	}
 	delivery := handedOff[0]
-	want[1] = message.ResendHistory{Pending: true, LastResendID: delivery.Record.ID}
+	want[1] = message.ResendHistory{Pending: true, LastResendID: delivery.Record.ID,
+		PendingResendID: delivery.Record.ID}
 	check("resent event")
 
 	q.recordChanges(t,
 		sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
-	want[1].Pending, want[1].Arrived = false, true
+	want[1] = message.ResendHistory{Arrived: true, LastResendID: delivery.Record.ID,
+		ArrivedResendID: delivery.Record.ID}
 	check("resent event after its delivery")
 
 	if err := q.store.EraseMessages(context.Background(), []message.ID{delivery.Record.ID}); err != nil {

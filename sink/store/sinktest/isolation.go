@@ -51,6 +51,9 @@ var sharedMethods = map[string]string{
 // vary, and why. Every other field must be set in at least one of its queries.
 var unvariedQueryFields = map[string]string{
 	"Contains":      "only operators can set it",
+	"FailedAfter":   "only operators can set it",
+	"OnlyCallbacks": "only operators can set it",
+	"Outcome":       "stores ignore it",
 	"Host":          "only operators can set it",
 	"MatchCCAndBCC": "only operators can set it",
 }

@@ -159,7 +159,7 @@ func (s *storeSuite) testListFilters(t *testing.T) {
 		{Status: message.Queued, Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "Ref",
 			AcceptedAfter: from, AcceptedBefore: to},
 		{Contains: "rE"}, {Contains: "B.exam"}, {Contains: "%"}, {Contains: "5678", NoCallbacks: true},
-		{NoCallbacks: true},
+		{NoCallbacks: true}, {OnlyCallbacks: true},
 		{Submitted: true}, {Submitted: true, Status: message.Queued},
 		{Submitted: true, ClientRef: "ref", AcceptedAfter: from},
 	}
@@ -439,7 +439,8 @@ func expectedPage(records []message.Record, q message.Query) message.Page {
 		if q.Account != "" && r.Account != q.Account || q.Status != 0 && status != q.Status ||
 			q.Channel != 0 && r.Channel != q.Channel || q.To != "" && r.To != q.To ||
 			q.ClientRef != "" && r.ClientRef != q.ClientRef || q.Submitted && r.IsCallback ||
-			q.NoCallbacks && r.IsCallback || q.Pending && !status.IsPending() ||
+			q.NoCallbacks && r.IsCallback || q.OnlyCallbacks && !r.IsCallback ||
+			q.Pending && !status.IsPending() ||
 			q.Mode == message.LiveOnly && r.Test || q.Mode == message.TestOnly && !r.Test ||
 			!strings.Contains(strings.ToLower(r.ClientRef+"\n"+r.To), strings.ToLower(q.Contains)) ||
 			!q.AcceptedAfter.IsZero() && at.Before(q.AcceptedAfter) ||
