@@ -54,7 +54,7 @@ func TestSearchTakesPhoneNumbersAsPeopleWriteThem(t *testing.T) {
 	})
 }
 
-func TestListsShowTitlesExceptForMessagesThatMayHoldACode(t *testing.T) {
+func TestListsShowAnAdminTheTitlesOfMessages(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		type fields = map[string]any
@@ -69,8 +69,7 @@ func TestListsShowTitlesExceptForMessagesThatMayHoldACode(t *testing.T) {
 			want    string
 		}{
 			"subject":  {email(fields{}), "Hello"},
-			"critical": {email(fields{"priority": "critical"}), ""},
-			"ttl":      {email(fields{"ttl_seconds": 600}), ""},
+			"critical": {email(fields{"priority": "critical"}), "Hello"},
 			"text":     {fields{"channel": "whatsapp", "to": "+0001", "body": "b"}, ""},
 			"template": {fields{"channel": "whatsapp", "to": "+0001",
 				"template": fields{"name": "reminder", "language": "en"}}, "reminder"},

@@ -186,7 +186,7 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 			{"GET /messages?account=acme&client_ref=r", "", "", 200, id, "list messages"},
 			{"GET /messages?account=b", "", "", 200, `{"data":[],`, "list messages"},
 			{"GET /messages?contains=R&callbacks=false", "", "", 200, id, "list messages"},
-			{"GET /messages?callbacks=some", "", "", 422, "true or false", "list messages"},
+			{"GET /messages?callbacks=some", "", "", 422, "true, false or only", "list messages"},
 			{"GET /messages?limit=0&color=red", "", "", 400, `{"parameter":"color"`, "list messages"},
 			{"POST /exports", `{"account":"acme"}`, "", 200, `"content":{"body":"the text"}}` + "\n",
 				"export messages with their content (account: acme)"},

@@ -38,6 +38,7 @@ var unauditedWriteRoutes = []string{
 	"POST /v1/messages/{id}/cancel",
 	"POST /v1/messages/{id}/resend",
 	"POST /v1/endpoints/{id}/resend",
+	"POST /v1/endpoints/{id}/retry",
 	"POST /v1/endpoints/{id}/test",
 	"PUT /v1/suppressions",
 	"PUT /v1/suppressions/{address}",

@@ -77,13 +77,18 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 		return err
 	}
 	id := req.params.ByName("id")
-	if e, _ := in.cfg.Endpoints.Get(id); !req.mayAccessEndpoint(e) {
+	e, _ := in.cfg.Endpoints.Get(id)
+	if !req.mayAccessEndpoint(e) {
 		return problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	if p := b.initFromRequest(id, params); p != nil {
 		return p
 	}
+	if e.IsDisabled() {
+		return disabledEndpointProblem()
+	}
 
+	in.cfg.Deliveries.ProbeIfUnreachable(req.r.Context(), e)
 	hasMore, err := b.resendPages()
 	// After any progress, err is ignored. If it persists, the client's next request gets it.
 	if err != nil && b.resentCount == 0 {

@@ -50,8 +50,9 @@ func (a *API) applyEndpointChange(
 	//
 	// Look up the endpoint first and the idempotency key second. If the first request has deleted
 	// the endpoint, this order guarantees that the second lookup finds that request's key.
+	var e *endpoint.Endpoint
 	if c.Create == nil {
-		_, err = a.findEndpoint(req)
+		e, err = a.findEndpoint(req)
 	}
 	replay, isReplay := a.cfg.Endpoints.FindPriorResult(c)
 	switch {
@@ -61,6 +62,13 @@ func (a *API) applyEndpointChange(
 		return replay, nil
 	case err != nil:
 		return result, err
+	}
+
+	// Enabling an endpoint that is not disabled is a retry.
+	if c.SetDisabled != nil && !c.SetDisabled.Disabled && !e.IsDisabled() {
+		if err = a.admitRetry(e); err != nil {
+			return result, err
+		}
 	}
 
 	apply := func() (err error) {
@@ -88,7 +96,7 @@ func (a *API) writeEndpointChangeResponse(
 	switch {
 	case c.Create != nil:
 		req.setHeader("Location", "/v1/endpoints/"+result.Endpoint.ID)
-		return req.writeJSONWithStatus(http.StatusCreated, a.endpointViewWithURL(result.Endpoint))
+		return req.writeJSONWithStatus(http.StatusCreated, a.endpointViews(req, result.Endpoint)[0])
 	case c.Delete != nil:
 		req.writeResponse(http.StatusNoContent, nil)
 		return nil
@@ -99,7 +107,7 @@ func (a *API) writeEndpointChangeResponse(
 		}
 		return req.writeJSON(signing)
 	}
-	return req.writeJSON(a.endpointViewWithURL(result.Endpoint))
+	return req.writeJSON(a.endpointViews(req, result.Endpoint)[0])
 }
 
 // emptyRequestBody is the body of a request that has no fields: an empty JSON object, or nothing.

@@ -16,7 +16,7 @@ import (
 // routesLeavingEndpointUnchanged lists the write routes below /v1/endpoints that leave the endpoint
 // as it is.
 var routesLeavingEndpointUnchanged = []string{
-	"POST /v1/endpoints/:id/resend", "POST /v1/endpoints/:id/test",
+	"POST /v1/endpoints/:id/resend", "POST /v1/endpoints/:id/retry", "POST /v1/endpoints/:id/test",
 }
 
 // This test checks two rules for each write route below /v1/endpoints:

@@ -35,6 +35,21 @@ type EndpointService interface {
 	UsesSecretText() bool
 }
 
+// EndpointDeliveries reaches the nodes that deliver to endpoints. Its methods wait only briefly for
+// a node that does not respond.
+type EndpointDeliveries interface {
+	// LatestAttempts returns, for each endpoint, the latest attempt that any node remembers.
+	LatestAttempts(context.Context, ...*endpoint.Endpoint) []endpoint.Attempt
+	// RetryNow makes the endpoint's retries due on all nodes, and lets one of its messages probe an
+	// open circuit breaker. Calls in quick succession are combined.
+	RetryNow(context.Context, *endpoint.Endpoint)
+	// IsUnreachable reports whether failures have opened the breaker of the endpoint's host on any
+	// node.
+	IsUnreachable(*endpoint.Endpoint) bool
+	// ProbeIfUnreachable calls RetryNow in that case.
+	ProbeIfUnreachable(context.Context, *endpoint.Endpoint)
+}
+
 // EndpointView is the JSON representation of a webhook endpoint in the API.
 type EndpointView struct {
 	Account string `json:"account,omitzero"` // set only in the admin API
@@ -66,6 +81,9 @@ type EndpointView struct {
 	DisabledAt   message.Timestamp `json:"disabled_at,omitzero"`
 	// DisabledReason is a value such as endpoint.DisabledAfterHTTP410.
 	DisabledReason string `json:"reason,omitzero"`
+	// LastAttemptAt and NoResponse describe the latest attempt, if a node remembers it.
+	LastAttemptAt message.Timestamp `json:"last_attempt_at,omitzero"`
+	NoResponse    string            `json:"no_response,omitzero"`
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
@@ -84,25 +102,39 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
 		HeadersLocked:  e.HeadersLocked(),
 		HideFromPortal: e.HiddenFromPortal,
-		State:          e.State(),
-		FailingSince:   message.Timestamp{Time: e.FailingSince},
-		LastResponse:   e.LastResponse,
 		DisabledAt:     message.Timestamp{Time: e.DisabledAt},
 		DisabledReason: e.DisabledReason,
 		CreatedAt:      message.Timestamp{Time: e.CreatedAt},
 		UpdatedAt:      message.Timestamp{Time: e.UpdatedAt},
 	}
+	v.SetHealth(e.Health, endpoint.Attempt{})
 	if u, err := url.Parse(e.URL.Origin()); err == nil {
 		v.Host = u.Host
 	}
 	return v
 }
 
-// endpointViewWithURL returns the view of an endpoint that its own account gets.
-func (a *API) endpointViewWithURL(e *endpoint.Endpoint) EndpointView {
-	v := NewEndpointView(e)
-	v.URL, _ = a.cfg.Keyring.Decrypt(e.URL.Text()) // stays empty while the key is missing
-	return v
+// SetHealth shows the health that follows from the replicated one and the latest attempt.
+func (v *EndpointView) SetHealth(replicated endpoint.Health, latest endpoint.Attempt) {
+	h := replicated.After(latest)
+	v.State, v.LastResponse = h.State(), h.LastResponse
+	v.FailingSince = message.Timestamp{Time: h.FailingSince}
+	if !latest.At.Before(h.FailingSince) {
+		v.LastAttemptAt = message.Timestamp{Time: latest.At}
+		v.NoResponse = noResponseReason(latest.Cause)
+	}
+}
+
+// endpointViews returns the views that the endpoints' own account gets.
+func (a *API) endpointViews(req *apiRequest, endpoints ...*endpoint.Endpoint) []EndpointView {
+	views := make([]EndpointView, len(endpoints))
+	attempts := a.cfg.Deliveries.LatestAttempts(req.r.Context(), endpoints...)
+	for i, e := range endpoints {
+		views[i] = NewEndpointView(e)
+		views[i].SetHealth(e.Health, attempts[i])
+		views[i].URL, _ = a.cfg.Keyring.Decrypt(e.URL.Text()) // empty while the key is missing
+	}
+	return views
 }
 
 // PatchEndpointRequest is the body of PATCH /v1/endpoints/{id}. Omitted fields are left unchanged.
@@ -138,13 +170,13 @@ func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) *e
 }
 
 func (a *API) listEndpoints(req *apiRequest) error {
-	views := []EndpointView{}
+	var endpoints []*endpoint.Endpoint
 	for _, e := range a.cfg.Endpoints.EndpointsOf(message.AccountID(req.principal.Account)) {
 		if req.mayAccessEndpoint(e) {
-			views = append(views, a.endpointViewWithURL(e))
+			endpoints = append(endpoints, e)
 		}
 	}
-	return req.writeJSON(map[string][]EndpointView{"data": views})
+	return req.writeJSON(map[string][]EndpointView{"data": a.endpointViews(req, endpoints...)})
 }
 
 // mayAccessEndpoint reports whether the request may see and change e, and read and resend the
@@ -180,8 +212,8 @@ func (a *API) withEndpoint(handle func(*apiRequest, *endpoint.Endpoint) (any, er
 	}
 }
 
-func (a *API) getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) {
-	return a.endpointViewWithURL(e), nil
+func (a *API) getEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
+	return a.endpointViews(req, e)[0], nil
 }
 
 // EndpointSecretView is the JSON representation of an endpoint's signing secrets.
@@ -235,6 +267,12 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	if req.withholdsContent(&r) {
 		r.Body = ""
 	}
+
+	resends, err := a.cfg.Messages.FindResends(req.r.Context(), req.principal.Account, r)
+	if err != nil {
+		return nil, err
+	}
 	view := req.redactedMessageView(&r).WithRequestedID(id)
+	view.AddResends(&r, resends)
 	return EndpointDeliveryView{view, r.WebhookIDHeader(), r.Body}, nil
 }

@@ -38,7 +38,16 @@ func (a *API) respondWithMessage(
 	case err != nil:
 		return fmt.Errorf("%s %s: %w", req.route.metricLabel, id, err)
 	}
-	return req.writeJSON(req.messageView(&record, id))
+
+	view := req.messageView(&record, id)
+	if !req.isWrite() {
+		resends, err := a.cfg.Messages.FindResends(req.r.Context(), req.principal.Account, record)
+		if err != nil {
+			return err
+		}
+		view.AddResends(&record, resends)
+	}
+	return req.writeJSON(view)
 }
 
 // checkMessageIsVisible returns message.ErrNotFound if the request uses a test key and the message
@@ -158,7 +167,7 @@ func (a *API) listMessages(req *apiRequest) error {
 		// submitted, so they are listed only for the webhook channel or an endpoint. A status
 		// also finds deliveries, because an event's own status says nothing about them.
 		if q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To) {
-			if q.Status != 0 && q.Channel == 0 {
+			if (q.Status != 0 || q.Outcome != "") && q.Channel == 0 {
 				q.NoCallbacks = true
 			} else {
 				q.Submitted = true // unlike NoCallbacks, the stores' indexes cover this filter
@@ -170,5 +179,15 @@ func (a *API) listMessages(req *apiRequest) error {
 	if err != nil {
 		return err
 	}
-	return req.writeJSON(NewPage(page, req.redactedMessageView))
+
+	resends, err := a.cfg.Messages.FindResends(req.r.Context(), req.principal.Account,
+		page.Records...)
+	if err != nil {
+		return err
+	}
+	return req.writeJSON(NewPage(page, func(r *message.Record) MessageView {
+		v := req.redactedMessageView(r)
+		v.AddResends(r, resends)
+		return v
+	}))
 }

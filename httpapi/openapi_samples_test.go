@@ -193,6 +193,15 @@ func (sampleMessages) ResendHistories(
 	return histories, nil
 }
 
+// List has an endless supply of messages with any outcome, so that a count of them reaches its limit.
+func (m sampleMessages) List(ctx context.Context, q message.Query) (message.Page, error) {
+	if q.Outcome == "" {
+		return m.fakeMessageService.List(ctx, q)
+	}
+	first := m.wal.allRecords()[:1]
+	return message.Page{Records: slices.Repeat(first, q.Limit), Next: first[0].ID}, nil
+}
+
 func (sampleMessages) CancelBatch(context.Context, string, []message.ID) []message.Record { return nil }
 
 func (sampleMessages) CountByClientRef(context.Context, string, string, message.Mode) (message.Counts, error) {

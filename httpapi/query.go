@@ -105,6 +105,10 @@ func ParseQuery(rawQuery string) (message.Query, *problem.Problem) {
 				problem.FieldError{Parameter: name, Detail: violation})
 		}
 	}
+	if q.Outcome == message.OutcomeWaiting && !q.FailedAfter.IsZero() {
+		fieldErrors = append(fieldErrors, problem.FieldError{
+			Parameter: "failed_after", Detail: "cannot be combined with outcome=waiting"})
+	}
 	if len(fieldErrors) > 0 {
 		const detail = "Some query parameters are not valid."
 		return q, problem.New(problem.Invalid, detail, fieldErrors...)
@@ -123,6 +127,11 @@ func applyQueryParameter(q *message.Query, name, value string) (violation string
 	case "status":
 		if q.Status, ok = message.ParseStatus(value); !ok {
 			return "is not a known status; use one of " + strings.Join(message.StatusNames(), ", ")
+		}
+	case "outcome":
+		q.Outcome = message.Outcome(value)
+		if q.Outcome != message.OutcomeWaiting && q.Outcome != message.OutcomeFailed {
+			return "must be waiting or failed"
 		}
 	case "channel":
 		if q.Channel, ok = message.ParseChannel(value); !ok {
@@ -155,7 +164,7 @@ func applyQueryParameter(q *message.Query, name, value string) (violation string
 		if err != nil || q.WebhookID.IsZero() {
 			return "must be the value of a webhook-id header"
 		}
-	case "host": // "host", "contains" and "callbacks" are allowed only in the admin API
+	case "host": // this and the next three are allowed only in the admin API
 		if q.Host, ok = message.ParseHostFilter(value); !ok {
 			return "must be a host with an optional port, such as example.org or example.org:8443"
 		}
@@ -163,9 +172,13 @@ func applyQueryParameter(q *message.Query, name, value string) (violation string
 		q.Contains = value
 		ok = isValidFilterText(value)
 	case "callbacks":
-		q.NoCallbacks = value == "false"
-		if value != "true" && value != "false" {
-			return "must be true or false"
+		q.NoCallbacks, q.OnlyCallbacks = value == "false", value == "only"
+		if value != "true" && !q.NoCallbacks && !q.OnlyCallbacks {
+			return "must be true, false or only"
+		}
+	case "failed_after":
+		if q.FailedAfter, ok = payload.ParseTime(value); !ok {
+			return invalidTimeDetail
 		}
 	case "accepted_after":
 		q.AcceptedAfter, ok = payload.ParseTime(value)

@@ -31,6 +31,10 @@ func (w stalledWriter) Write(p []byte) (int, error) {
 // largePageService lists one MiB of messages.
 type largePageService struct{ MessageService }
 
+func (largePageService) FindResends(context.Context, string, ...message.Record) (message.Resends, error) {
+	return nil, nil
+}
+
 func (largePageService) List(context.Context, message.Query) (message.Page, error) {
 	m := message.Message{Channel: message.ChannelArchive, To: strings.Repeat("x", 1<<20)}
 	return message.Page{Records: []message.Record{{Message: m}}}, nil

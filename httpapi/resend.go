@@ -65,7 +65,23 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err = in.acquireQuota(req); err != nil {
 		return err
 	}
+	if e := in.endpointOf(&req.message); e != nil {
+		in.cfg.Deliveries.ProbeIfUnreachable(req.r.Context(), e)
+	}
 	return in.appendAndRespond(req)
+}
+
+// endpointOf returns the endpoint that m is really sent to, or nil.
+func (in *submissionHandler) endpointOf(m *message.Message) *endpoint.Endpoint {
+	if m.Channel != message.ChannelWebhook || m.Test {
+		return nil
+	}
+	e, _ := in.cfg.Endpoints.Get(m.To)
+	return e
+}
+
+func disabledEndpointProblem() *problem.Problem {
+	return problem.New(problem.NotResendable, "The endpoint is disabled. Enable it first.")
 }
 
 // loadContent calls get, which returns a message with its content. It reserves the memory first, so
@@ -134,6 +150,9 @@ func (in *submissionHandler) buildResentMessage(
 
 	if err := in.checkMessageAllowed(req); err != nil {
 		return err
+	}
+	if e := in.endpointOf(m); e != nil && e.IsDisabled() {
+		return disabledEndpointProblem()
 	}
 
 	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID

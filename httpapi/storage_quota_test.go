@@ -20,7 +20,7 @@ import (
 var storageQuotaExemptOperations = []string{
 	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
 	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable",
-	"DELETE /v1/providers/{name}",
+	"POST /v1/endpoints/{id}/retry", "DELETE /v1/providers/{name}",
 	"POST /v1/portal", // portal links are signed, not stored
 }
 

@@ -417,7 +417,9 @@ func TestMessageViewHasEveryDocumentedField(t *testing.T) {
 	record.HasFallback, record.IsFallback = true, true
 	record.Deliveries = []message.Record{record}
 	req := &apiRequest{w: httptest.NewRecorder(), r: newRequest("GET", "/", "")}
-	if err := req.writeJSON(NewMessageView(&record)); err != nil {
+	view := NewMessageView(&record)
+	view.Resend, view.OriginalArrived = &ResendView{id, "failed"}, true
+	if err := req.writeJSON(view); err != nil {
 		t.Fatal(err)
 	}
 	var got map[string]any

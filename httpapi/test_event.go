@@ -27,8 +27,8 @@ const (
 )
 
 // sendTestEvent handles POST /v1/endpoints/{id}/test. It submits an example event as an ordinary
-// message, so the plan, the circuit breakers and the endpoint's state all apply to the event. The
-// response describes the message's only attempt.
+// message, so the plan and the endpoint's state apply to the event. It passes a circuit breaker
+// that failures have opened. The response describes the message's only attempt.
 func (a *API) sendTestEvent(req *apiRequest) error {
 	in := a.intake
 	defer in.releaseResources(req)
@@ -48,7 +48,21 @@ func (a *API) sendTestEvent(req *apiRequest) error {
 	}
 	req.clientRequestedWait = true
 	r := a.awaitTestEvent(req)
+	if e := in.endpointOf(&r.Message); e != nil && r.Status.IsSuccessful() {
+		a.releaseBacklog(req.r.Context(), e)
+	}
 	return req.writeJSON(req.redactAttempt(newTestEventResult(&r)))
+}
+
+// releaseBacklog follows a test that has arrived. A healthy endpoint's retries keep their backoff,
+// because their failures concern only them.
+func (a *API) releaseBacklog(ctx context.Context, e *endpoint.Endpoint) {
+	health := e.Health.After(a.cfg.Deliveries.LatestAttempts(ctx, e)[0])
+	if health.State() == endpoint.StateFailing {
+		a.cfg.Deliveries.RetryNow(ctx, e)
+	} else {
+		a.cfg.Deliveries.ProbeIfUnreachable(ctx, e)
+	}
 }
 
 // buildTestEvent sets req.message to the test event that the request asks for.
@@ -134,7 +148,7 @@ func (a *API) awaitTestEvent(req *apiRequest) message.Record {
 func newTestEventResult(r *message.Record) AttemptView {
 	switch {
 	case r.HasAttempts():
-		result := newAttemptViews(r.Attempts)[len(r.Attempts)-1]
+		result := newAttemptViews(r)[len(r.Attempts)-1]
 		result.Number, result.At, result.Error = 0, message.Timestamp{}, r.Error
 		return result
 	case r.ID.IsZero():

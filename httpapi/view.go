@@ -39,10 +39,13 @@ type MessageView struct {
 	ProviderID    string                        `json:"provider_id,omitzero"`
 	DuplicateOf   message.ID                    `json:"duplicate_of,omitzero"`
 	// For a resend, the ID of the original message.
-	ResendOf message.ID       `json:"resend_of,omitzero"`
-	Error    *message.Failure `json:"error,omitzero"`
-	Attempts []AttemptView    `json:"attempts,omitzero"`
-	Pricing  *message.Pricing `json:"pricing,omitzero"`
+	ResendOf message.ID  `json:"resend_of,omitzero"`
+	Resend   *ResendView `json:"resend,omitzero"`
+	// OriginalArrived marks a resend that has not arrived, although its original had.
+	OriginalArrived bool             `json:"original_arrived,omitzero"`
+	Error           *message.Failure `json:"error,omitzero"`
+	Attempts        []AttemptView    `json:"attempts,omitzero"`
+	Pricing         *message.Pricing `json:"pricing,omitzero"`
 	// Fallback is the ID of the message's fallback, which can be looked up once it is stored.
 	Fallback   message.ID `json:"fallback,omitzero"`
 	FallbackOf message.ID `json:"fallback_of,omitzero"`
@@ -60,9 +63,11 @@ type MessageView struct {
 	Node    uint16 `json:"node,omitzero"`
 	Seq     uint64 `json:"seq,omitzero"`
 	TraceID string `json:"trace_id,omitzero"`
-	// Title is an email's subject or a template's name. It is omitted if the message is critical or
-	// has its own TTL, because the subject of such a message often holds a login code.
+	// Title is a template's name or, only for admins, an email's subject.
 	Title string `json:"title,omitzero"`
+	// ResendRefusal is account_deleted, endpoint_deleted or endpoint_disabled if a resend would be
+	// refused for that reason.
+	ResendRefusal string `json:"resend_refusal,omitzero"`
 	// Text is what the recipient would read; see simulated.Text. It is set only for admins, in
 	// development mode, and not for webhooks.
 	Text string `json:"text,omitzero"`
@@ -106,6 +111,7 @@ type AttemptView struct {
 	At          message.Timestamp `json:"at,omitzero"`
 	Outcome     string            `json:"outcome"`
 	ChannelCode string            `json:"channel_code,omitzero"`
+	NoResponse  string            `json:"no_response,omitzero"` // see noResponseReason
 	DurationMS  int64             `json:"duration_ms"`
 	Response    string            `json:"response,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // provider's error text; admin API only
@@ -120,13 +126,14 @@ type LeftOutRecipientView struct {
 	Address string           `json:"address,omitzero"` // deleted with the message's content
 	Status  string           `json:"status"`
 	Error   *message.Failure `json:"error"`
+	Resend  *ResendView      `json:"resend,omitzero"`
 }
 
 func newLeftOutRecipientViews(s *message.State) (views []LeftOutRecipientView) {
 	for i, r := range s.RecipientStates {
 		if r.Error != nil {
-			views = append(views,
-				LeftOutRecipientView{r.Address, s.RecipientStatus(i).String(), r.Error})
+			views = append(views, LeftOutRecipientView{
+				Address: r.Address, Status: s.RecipientStatus(i).String(), Error: r.Error})
 		}
 	}
 	return views
@@ -144,6 +151,7 @@ type DeliveryView struct {
 	HoldReason    string            `json:"hold_reason,omitzero"`
 	Error         *message.Failure  `json:"error,omitzero"`
 	Attempts      []AttemptView     `json:"attempts,omitzero"`
+	Resend        *ResendView       `json:"resend,omitzero"`
 }
 
 func newDeliveryViews(event *message.Record) (views []DeliveryView) {
@@ -198,7 +206,7 @@ func NewMessageView(r *message.Record) MessageView {
 		DuplicateOf:   r.DuplicateOf,
 		ResendOf:      r.ResendOf,
 		Error:         r.State.Error,
-		Attempts:      newAttemptViews(r.Attempts),
+		Attempts:      newAttemptViews(r),
 		Pricing:       r.Pricing,
 		LeftOut:       newLeftOutRecipientViews(&r.State),
 		Deliveries:    newDeliveryViews(r),
@@ -266,10 +274,10 @@ func (v *MessageView) makeTimestampsMonotonic() {
 //
 // The numbering starts at the number of the first stored attempt. That number may be above 1,
 // because only the most recent attempts are stored.
-func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
-	for i, a := range attempts {
+func newAttemptViews(r *message.Record) (views []AttemptView) {
+	for i, a := range r.Attempts {
 		views = append(views, AttemptView{
-			Number:      max(1, attempts[0].Number) + i,
+			Number:      max(1, r.Attempts[0].Number) + i,
 			At:          message.Timestamp{Time: a.At},
 			Outcome:     a.Outcome,
 			ChannelCode: a.ChannelCode,
@@ -278,6 +286,9 @@ func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 
 			IsResponsePrivate: a.IsResponsePrivate,
 		})
+		if r.Channel == message.ChannelWebhook && a.ChannelCode == "" {
+			views[i].NoResponse = noResponseReason(a.Cause)
+		}
 	}
 	return views
 }

@@ -23,7 +23,7 @@ func TestAttemptsAreNumberedConsecutively(t *testing.T) {
 			storedAttempts = append(storedAttempts, message.Attempt{Number: n})
 		}
 		var got []int
-		for _, v := range newAttemptViews(storedAttempts) {
+		for _, v := range newAttemptViews(&message.Record{State: message.State{Attempts: storedAttempts}}) {
 			got = append(got, v.Number)
 		}
 		if diff := cmp.Diff(test.want, got); diff != "" {

@@ -10,6 +10,10 @@ import (
 // dispatcher's channel that simulates their delivery.
 const TestChannelName = "test"
 
+// TestEventPath is the Route.Path of test events. With a destination of their own, they neither
+// wait behind an endpoint's backlog nor change its limits.
+const TestEventPath = "test-event"
+
 // Route is a parsed message.Record.Destination. The stores keep the string, whose form is frozen:
 //
 //	[test:]PROVIDER[:TARGET][/PATH]
@@ -20,6 +24,7 @@ const TestChannelName = "test"
 //	sms                            RouteSharedProvider   an HTTP provider
 //	sms:ACCOUNT                    RouteOwnAccount
 //	webhook:ENDPOINT_ID            RouteEndpoint
+//	webhook:ENDPOINT_ID/test-event RouteEndpoint         see TestEventPath
 //	webhook:example.org:443/HASH   RouteEndpoint         the path is the hash of the URL
 //	webhook:platform:NAME          RouteEndpoint
 //	test:email/example.org         RouteEndpoint

@@ -13,6 +13,7 @@ import (
 var MessageListParameters = access.Inputs{
 	"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
 	"type webhook_id host accepted_after accepted_before limit cursor": access.AnyRole,
+	"outcome failed_after": access.AnyRole,
 }
 
 // MessageView returns the JSON representation of a message for the caller. It includes internal

@@ -66,6 +66,14 @@ const (
 	EndpointEventTypeEndpointFailing  EndpointEventType = "endpoint.failing"
 )
 
+// Defines values for EndpointHealthState.
+const (
+	EndpointHealthStateDisabled EndpointHealthState = "disabled"
+	EndpointHealthStateFailing  EndpointHealthState = "failing"
+	EndpointHealthStateHealthy  EndpointHealthState = "healthy"
+	EndpointHealthStateUntried  EndpointHealthState = "untried"
+)
+
 // Defines values for FailureCategory.
 const (
 	FailureCategoryAccount    FailureCategory = "account"
@@ -232,6 +240,13 @@ const (
 	ReplyEventTypeReplyReceived ReplyEventType = "reply.received"
 )
 
+// Defines values for ResendOutcome.
+const (
+	ResendOutcomeArrived ResendOutcome = "arrived"
+	ResendOutcomeFailed  ResendOutcome = "failed"
+	ResendOutcomePending ResendOutcome = "pending"
+)
+
 // Defines values for Status.
 const (
 	StatusAccepted    Status = "accepted"
@@ -256,6 +271,12 @@ const (
 	SuppressionScopeAll       SuppressionScope = "all"
 	SuppressionScopeBulkEmail SuppressionScope = "bulk_email"
 	SuppressionScopeSms       SuppressionScope = "sms"
+)
+
+// Defines values for ListMessagesParamsOutcome.
+const (
+	ListMessagesParamsOutcomeFailed  ListMessagesParamsOutcome = "failed"
+	ListMessagesParamsOutcomeWaiting ListMessagesParamsOutcome = "waiting"
 )
 
 // Alert defines model for Alert.
@@ -316,6 +337,10 @@ type Attempt struct {
 	// N The number of the attempt, starting at 1.
 	N int `json:"n"`
 
+	// NoResponse Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+	// other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+	NoResponse NoResponse `json:"no_response,omitempty,omitzero"`
+
 	// Outcome The outcome of the attempt. The outcomes of unsuccessful attempts include:
 	//
 	// - `permanent_failure`: the recipient or the content was rejected.
@@ -354,6 +379,13 @@ type BatchLineReplicas int
 
 // BatchLineStatus defines model for BatchLine.Status.
 type BatchLineStatus string
+
+// BoundedCount defines model for BoundedCount.
+type BoundedCount struct {
+	// AtLeast True if there may be more than `count`.
+	AtLeast bool `json:"at_least,omitempty,omitzero"`
+	Count   int  `json:"count"`
+}
 
 // BulkResendRequest defines model for BulkResendRequest.
 type BulkResendRequest struct {
@@ -427,6 +459,10 @@ type Delivery struct {
 	// NextAttemptAt An RFC 3339 timestamp in UTC with millisecond precision.
 	NextAttemptAt Time `json:"next_attempt_at,omitempty,omitzero"`
 
+	// Resend What became of the message's resends. It names one that has arrived, or else one that is pending, or else the
+	// latest. Omitted in callbacks and in the response to a cancellation.
+	Resend Resend `json:"resend,omitempty,omitzero"`
+
 	// Status The delivery status of a message.
 	//
 	// | Status | Meaning | Possible next statuses |
@@ -472,8 +508,15 @@ type Endpoint struct {
 	// ID Example: ep_k5mxq2v7aj4znd3c
 	ID string `json:"id"`
 
-	// LastResponse The receiver's response at the time when the failure was recorded: an HTTP status such as 503, or an error code.
+	// LastAttemptAt When the latest attempt ended. Omitted in callbacks, and if there has been none since the server started.
+	LastAttemptAt time.Time `json:"last_attempt_at,omitempty,omitzero"`
+
+	// LastResponse The receiver's response to a recent failure: an HTTP status such as 503, or an error code.
 	LastResponse string `json:"last_response,omitempty,omitzero"`
+
+	// NoResponse Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+	// other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+	NoResponse NoResponse `json:"no_response,omitempty,omitzero"`
 
 	// Ordered If true, the first attempts of messages that have the same priority and were accepted by the same node are made
 	// one at a time, in order of acceptance. After a 429, a 502 to 504 or a failed connection, later messages wait for
@@ -496,7 +539,7 @@ type Endpoint struct {
 	Since time.Time `json:"since,omitempty,omitzero"`
 
 	// State `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
-	// to the endpoint fail immediately.
+	// to the endpoint fail immediately. An endpoint that has had no attempt is `healthy` here; see EndpointHealth.
 	State EndpointState `json:"state"`
 
 	// Types The event types that the endpoint subscribes to.
@@ -519,8 +562,25 @@ type Endpoint struct {
 type EndpointReason string
 
 // EndpointState `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
-// to the endpoint fail immediately.
+// to the endpoint fail immediately. An endpoint that has had no attempt is `healthy` here; see EndpointHealth.
 type EndpointState string
+
+// EndpointAttempt defines model for EndpointAttempt.
+type EndpointAttempt struct {
+	// At An RFC 3339 timestamp in UTC with millisecond precision.
+	At Time `json:"at"`
+
+	// Code The HTTP status of a failure, such as 503, or an error code.
+	Code      string `json:"code,omitempty,omitzero"`
+	Delivered bool   `json:"delivered"`
+
+	// NoResponse Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+	// other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+	NoResponse NoResponse `json:"no_response,omitempty,omitzero"`
+
+	// Response The start of a recent response with that status.
+	Response string `json:"response,omitempty,omitzero"`
+}
 
 // EndpointChanges defines model for EndpointChanges.
 type EndpointChanges struct {
@@ -571,6 +631,24 @@ type EndpointEvent struct {
 // EndpointEventType defines model for EndpointEvent.Type.
 type EndpointEventType string
 
+// EndpointHealth defines model for EndpointHealth.
+type EndpointHealth struct {
+	Failed      BoundedCount    `json:"failed"`
+	LastAttempt EndpointAttempt `json:"last_attempt,omitempty,omitzero"`
+
+	// Since The time of the endpoint's first failure since its last success.
+	Since time.Time `json:"since,omitempty,omitzero"`
+
+	// State `healthy` and `failing` say whether the latest attempt has succeeded. A 429 does not count. `untried` means
+	// that no attempt says whether the endpoint works.
+	State   EndpointHealthState `json:"state"`
+	Waiting WaitingCount        `json:"waiting"`
+}
+
+// EndpointHealthState `healthy` and `failing` say whether the latest attempt has succeeded. A 429 does not count. `untried` means
+// that no attempt says whether the endpoint works.
+type EndpointHealthState string
+
 // EndpointList defines model for EndpointList.
 type EndpointList struct {
 	Data []Endpoint `json:"data"`
@@ -614,6 +692,10 @@ type EndpointTest struct {
 
 	// Error Why the message did not arrive, or why its last attempt failed.
 	Error *Failure `json:"error,omitempty"`
+
+	// NoResponse Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+	// other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+	NoResponse NoResponse `json:"no_response,omitempty,omitzero"`
 
 	// Outcome The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event, and `not_attempted` that no request was made.
 	Outcome string `json:"outcome"`
@@ -830,6 +912,10 @@ type LeftOutRecipient struct {
 	// Error Why the message did not arrive, or why its last attempt failed.
 	Error Failure `json:"error"`
 
+	// Resend What became of the message's resends. It names one that has arrived, or else one that is pending, or else the
+	// latest. Omitted in callbacks and in the response to a cancellation.
+	Resend Resend `json:"resend,omitempty,omitzero"`
+
 	// Status The delivery status of a message.
 	//
 	// | Status | Meaning | Possible next statuses |
@@ -1043,6 +1129,9 @@ type Message struct {
 	// NextAttemptAt An RFC 3339 timestamp in UTC with millisecond precision.
 	NextAttemptAt Time `json:"next_attempt_at,omitempty,omitzero"`
 
+	// OriginalArrived True for a resend that has not arrived, although its original had.
+	OriginalArrived bool `json:"original_arrived,omitempty,omitzero"`
+
 	// OutcomeOpen Set only by the client's methods that cancel. No further attempt starts, but one in flight may still arrive.
 	OutcomeOpen bool `json:"outcome_open,omitempty,omitzero"`
 
@@ -1054,6 +1143,10 @@ type Message struct {
 
 	// ReadAt An RFC 3339 timestamp in UTC with millisecond precision.
 	ReadAt Time `json:"read_at,omitempty,omitzero"`
+
+	// Resend What became of the message's resends. It names one that has arrived, or else one that is pending, or else the
+	// latest. Omitted in callbacks and in the response to a cancellation.
+	Resend Resend `json:"resend,omitempty,omitzero"`
 
 	// ResendOf The ID of the message or event that this message resends. After several resends, this is always the ID of the original.
 	ResendOf ID `json:"resend_of,omitempty,omitzero"`
@@ -1217,6 +1310,10 @@ type NewSuppression struct {
 	// number, and covers the `sms` and `http` channels.
 	Scope SuppressionScope `json:"scope,omitempty,omitzero"`
 }
+
+// NoResponse Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+// other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+type NoResponse = string
 
 // Page defines model for Page.
 type Page struct {
@@ -1519,6 +1616,19 @@ type ReplyEvent struct {
 // ReplyEventType defines model for ReplyEvent.Type.
 type ReplyEventType string
 
+// Resend What became of the message's resends. It names one that has arrived, or else one that is pending, or else the
+// latest. Omitted in callbacks and in the response to a cancellation.
+type Resend struct {
+	// ID A UUIDv7 (RFC 9562).
+	ID ID `json:"id"`
+
+	// Outcome `arrived` means that the resend is `sent`, `delivered` or `read`.
+	Outcome ResendOutcome `json:"outcome"`
+}
+
+// ResendOutcome `arrived` means that the resend is `sent`, `delivered` or `read`.
+type ResendOutcome string
+
 // ResendRequest defines model for ResendRequest.
 type ResendRequest struct {
 	// Endpoint For events only. The ID of an endpoint. The event is resent only to this endpoint.
@@ -1784,10 +1894,28 @@ type UsageCount struct {
 	Status Status `json:"status"`
 }
 
+// WaitingCount defines model for WaitingCount.
+type WaitingCount struct {
+	// AtLeast True if there may be more than `count`.
+	AtLeast bool `json:"at_least,omitempty,omitzero"`
+	Count   int  `json:"count"`
+
+	// HoldReason The `hold_reason` of the message that is due first.
+	HoldReason string `json:"hold_reason,omitempty,omitzero"`
+
+	// NextAttemptAt An RFC 3339 timestamp in UTC with millisecond precision.
+	NextAttemptAt Time `json:"next_attempt_at,omitempty,omitzero"`
+}
+
 // ListMessagesParams defines parameters for ListMessages.
 type ListMessagesParams struct {
-	Status  Status  `form:"status,omitempty" json:"status,omitempty,omitzero"`
-	Channel Channel `form:"channel,omitempty" json:"channel,omitempty,omitzero"`
+	Status Status `form:"status,omitempty" json:"status,omitempty,omitzero"`
+
+	// Outcome `waiting` lists the messages that are queued or being sent. `failed` lists what has still not arrived: the
+	// `failed`, `undelivered`, `rejected`, `suppressed` and `expired` messages of which no resend has arrived or is
+	// pending. If the resends have failed too, only the latest is listed. Neither value lists test events.
+	Outcome ListMessagesParamsOutcome `form:"outcome,omitempty" json:"outcome,omitempty,omitzero"`
+	Channel Channel                   `form:"channel,omitempty" json:"channel,omitempty,omitzero"`
 
 	// To A recipient. An email matches by its first recipient and by every address in its `to`.
 	To string `form:"to,omitempty" json:"to,omitempty,omitzero"`
@@ -1812,3 +1940,6 @@ type ListMessagesParams struct {
 	// Cursor The `next_cursor` value from the previous response to the same query.
 	Cursor string `form:"cursor,omitempty" json:"cursor,omitempty,omitzero"`
 }
+
+// ListMessagesParamsOutcome defines parameters for ListMessages.
+type ListMessagesParamsOutcome string

@@ -31,7 +31,7 @@ func TestAccountServicesTakeNoHostSlots(t *testing.T) {
 	if got := countHostSlots(); got != want {
 		t.Errorf("beside many accounts, %d hosts got a breaker, want %d", got, want)
 	}
-	if req, _ := reg.AllowForAccount("webhook:reserved", "ann"); req == nil {
+	if req, _ := reg.AllowFor("webhook:reserved", Caller{Account: "ann"}); req == nil {
 		t.Error("the accounts have taken the reserved slots")
 	}
 	if !failFatally(reg, "sms:late") || failFatally(reg, "sms:late") {

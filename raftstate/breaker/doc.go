@@ -37,18 +37,20 @@
 //     within a second, because it is unreachable or has nothing to send, the next node may probe.
 //   - A new critical message can trigger a probe before an open breaker's backoff has elapsed. The
 //     cluster grants these early probes one at a time: see earlyProbeState.
+//   - An account can ask for a probe, as a customer does after a repair: see requestedProbes.
 //
 // A request counts as failed as soon as it has taken Settings.Timeout, even if it is still in
 // flight. A failure is ignored if another request has succeeded since the failed request started.
 //
 // # Files
 //
-//	breaker.go      the state machine of one breaker
-//	registry.go     the breakers and in-flight requests of this node
-//	state.go        the replicated state, including operators' overrides
-//	replication.go  reports between nodes, and the order in which nodes probe
-//	early_probe.go  early probes for critical messages
-//	settings.go     the cluster-wide settings
-//	status.go       the status that operators see
-//	metrics.go      Prometheus metrics
+//	breaker.go          the state machine of one breaker
+//	registry.go         the breakers and in-flight requests of this node
+//	state.go            the replicated state, including operators' overrides
+//	replication.go      reports between nodes, and the order in which nodes probe
+//	early_probe.go      early probes for critical messages
+//	requested_probe.go  probes that accounts ask for
+//	settings.go         the cluster-wide settings
+//	status.go           the status that operators see
+//	metrics.go          Prometheus metrics
 package breaker

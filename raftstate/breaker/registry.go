@@ -82,6 +82,7 @@ type serviceBreaker struct {
 	trippedByProviderReport bool
 	operatorOverride        Override // the latest operator override; zero if there was none
 	earlyProbe              earlyProbeState
+	requestedProbes         map[string]requestedProbes // by account
 	lastUsedAt              time.Time
 	failureLoggedAt         time.Time    // when the reason for a failure was last logged
 	stateAtLastMetricUpdate CircuitState // the state when the transitions metric was last updated
@@ -121,6 +122,8 @@ type Request struct {
 	service  *serviceBreaker
 	permit   RequestPermit
 	timedOut bool // the request exceeded Settings.Timeout and was counted as failed
+	// isRequested marks a test or a requested probe, of which only a success counts.
+	isRequested bool
 
 	// nextScheduledProbeAt is the time at which the next regular probe is due. The field is set
 	// only if this request is an early probe, which is a probe sent before the breaker's backoff
@@ -128,18 +131,21 @@ type Request struct {
 	nextScheduledProbeAt time.Time
 }
 
+// IsRequested reports whether the request is a test, or a probe that an account has asked for.
+func (req *Request) IsRequested() bool { return req != nil && req.isRequested }
+
 // IsProbe reports whether the request tests a breaker that is not closed.
 func (req *Request) IsProbe() bool { return req != nil && req.permit.isProbe }
 
 // Allow reports whether a request to the named service may start now. It never blocks. If ok is
 // true, the caller must call req.Done when the request has finished.
 func (reg *Registry) Allow(name string) (req *Request, ok bool) {
-	return reg.AllowForAccount(name, "")
+	return reg.AllowFor(name, Caller{})
 }
 
-// AllowForAccount is like Allow, for a request on behalf of an account. The service gets a breaker
+// AllowFor is like Allow, for a request on behalf of an account. The service gets a breaker
 // even if other accounts' hosts have taken all shared slots; see sharedBreakers.
-func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok bool) {
+func (reg *Registry) AllowFor(name string, caller Caller) (req *Request, ok bool) {
 	if reg == nil {
 		return nil, true
 	}
@@ -147,7 +153,7 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
 
-	now := time.Now()
+	now, account := time.Now(), caller.Account
 	s := reg.getOrCreateBreakerLocked(name, now)
 	if s == nil && account != "" && isValidServiceName(name) && reg.usedSlotsLocked() < maxBreakers &&
 		reg.reservedByAccount[account] < reservedBreakersPerAccount {
@@ -169,6 +175,13 @@ func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok boo
 		return nil, false
 	case s.operatorOverride.Mode == ForcedClosed:
 		return nil, true
+	case s.startRequestedProbe(caller, now), caller.IsTest && s.Phase == PhaseClosed:
+		permit := RequestPermit{startedAt: now, generation: s.generation}
+		req = &Request{registry: reg, service: s, permit: permit, isRequested: true}
+		reg.inFlight[req] = struct{}{}
+		return req, true
+	case caller.IsTest:
+		return nil, false
 	}
 
 	if isHealthy := reg.healthChecks[name]; isHealthy != nil && isHealthy() {
@@ -226,7 +239,7 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		return
 	}
 	delete(reg.inFlight, req)
-	if s.operatorOverride.Mode != "" {
+	if s.operatorOverride.Mode != "" || (req.isRequested && outcome != OutcomeSuccess) {
 		return
 	}
 
@@ -444,6 +457,7 @@ const idleBreakerResetTimeout = 2 * time.Hour
 //   - It has a change that has not yet been reported to the cluster.
 func (reg *Registry) pruneLocked(now time.Time) {
 	for name, s := range reg.services {
+		s.forgetOldRequestedProbes(now)
 		if s.Phase != PhaseClosed && now.Sub(s.BlockedUntil) > idleBreakerResetTimeout {
 			s.Reset(now)
 			reg.markServiceChangedLocked(s)
@@ -522,6 +536,11 @@ func runPeriodically(ctx context.Context, interval time.Duration, fn func()) {
 // request may start. For a breaker that is forced open, it returns the largest possible
 // time.Duration.
 func (reg *Registry) RemainingBlockTime(name string) time.Duration {
+	return reg.RemainingBlockTimeFor(name, Caller{})
+}
+
+// RemainingBlockTimeFor is like RemainingBlockTime, for the requests of one caller.
+func (reg *Registry) RemainingBlockTimeFor(name string, caller Caller) time.Duration {
 	if reg == nil {
 		return 0
 	}
@@ -532,6 +551,7 @@ func (reg *Registry) RemainingBlockTime(name string) time.Duration {
 		s = &serviceBreaker{parent: reg.services[serviceKindPrefix(name)]}
 	}
 	isHealthy := reg.healthChecks[name]
+	probeWait, isProbeWanted := s.timeUntilRequestedProbe(caller, time.Now())
 	switch {
 	case s.isForcedOpen():
 		// There is no known end. The Subscribe callback is called when the operator's override
@@ -539,8 +559,12 @@ func (reg *Registry) RemainingBlockTime(name string) time.Duration {
 		return math.MaxInt64
 	case s.operatorOverride.Mode == ForcedClosed, isHealthy != nil && !s.ProbeInFlight && isHealthy():
 		return 0
+	case isProbeWanted && caller.IsTest:
+		return probeWait
 	case s.mayProbeEarly(time.Now()):
 		return 0
+	case isProbeWanted:
+		return min(probeWait, s.Breaker.RemainingBlockTime(time.Now()))
 	}
 	return s.Breaker.RemainingBlockTime(time.Now())
 }

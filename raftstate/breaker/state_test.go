@@ -70,7 +70,7 @@ func TestOneAccountsFailingHostsLeaveBreakersForOthers(t *testing.T) {
 		return nil
 	}, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
 	fail := func(service, account string) (allowed bool) {
-		req, allowed := reg.AllowForAccount(service, account)
+		req, allowed := reg.AllowFor(service, Caller{Account: account})
 		req.Done(OutcomeFailure, "refused")
 		return allowed
 	}

@@ -223,6 +223,9 @@ func (d *Dispatcher) reviseDeliveries(
 	d.mu.Lock()
 	for _, delivery := range deliveries {
 		c, wasRevised := revise(delivery)
+		if wasRevised {
+			d.addStalledAttemptsLocked(&c)
+		}
 		entry := d.resources.entries[delivery.Record.ID]
 		switch {
 		case read.changedDeliveryIDs[delivery.Record.ID]:

@@ -57,6 +57,13 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 	}
 
 	h := c.explain(anyEffect)
+	if h.effect&notDue != 0 && s.Status == message.Queued {
+		later := c.explain(anyEffect &^ notDue)
+		if later.reason == sink.HoldReasonBreakerOpen && later.until.After(s.NextAttemptAt) {
+			h, s.NextAttemptAt = later, later.until // the retry has to wait for the breaker's probe
+		}
+	}
+
 	s.HoldReason, s.HoldCause, s.Hold = h.reason, h.cause, h.limit
 	if !s.NextAttemptAt.After(now) || h.effect&keepInStore != 0 {
 		s.NextAttemptAt = h.until

@@ -283,6 +283,7 @@ func (r *storeReader) finalizeExpiredDeliveriesLocked(
 	var batch []sink.DeliveryChange
 	for _, delivery := range expiredDeliveries {
 		change := d.changeForExpiryLocked(delivery) // reserving ends a wait for disk space
+		d.addStalledAttemptsLocked(&change)
 		switch id := delivery.Record.ID; {
 		case op.changedDeliveryIDs[id]:
 		case d.reserveMessageLocked(id):

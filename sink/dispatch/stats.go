@@ -33,6 +33,8 @@ type ChannelStats struct {
 	// of the last hour. They come from the store's outcomes, and so include reports and expiry.
 	SentCount   int `json:"sent"`
 	FailedCount int `json:"failed"`
+	// AreCountsPartial means that both are lower bounds, because a node's counts are missing.
+	AreCountsPartial bool `json:"counts_partial,omitzero"`
 	// AcceptedCount counts the messages and callbacks that this process has sent, for SendRate.
 	AcceptedCount uint64 `json:"-"`
 	// StopReason is the provider's response that caused the channel to stop sending, such as a

@@ -70,9 +70,8 @@ func (d *Dispatcher) startScreeningLocked(q *deliverySubqueue) bool {
 
 	var deliveries []*sink.Delivery
 	for _, e := range q.entries {
-		// Only an attempt can store the attempts of a stalled delivery.
 		if last := d.cfg.Stops.LastStopOf(&e.Record); last != e.screenedStop &&
-			e.Record.ID != q.stalled.id && !d.cfg.Stops.IsBeingCanceled(&e.Record) {
+			!d.cfg.Stops.IsBeingCanceled(&e.Record) {
 			e.screenedStop, deliveries = last, append(deliveries, e.Delivery)
 		} else if len(deliveries) == 0 {
 			return false

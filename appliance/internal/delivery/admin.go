@@ -61,6 +61,12 @@ func (a Admin) endpointOperations() []admin.Operation {
 		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint disable ID",
 		Handle:  a.setEndpointDisabled(true),
+	}, {
+		Route: routeLatestAttempts, Summary: "return the latest attempts to endpoints",
+		HandleOnNode: admin.NodeHandlerWithBody(
+			func(_ context.Context, _ admin.NodeRequest, ids []string) ([]endpoint.Attempt, error) {
+				return a.Service.localAttempts(ids), nil
+			}),
 	}}
 }
 
@@ -135,9 +141,7 @@ func (a Admin) listEndpoints(req *admin.Request) (any, error) {
 	}
 	var list []httpapi.EndpointView
 	if id != "" {
-		for _, e := range a.Router.Endpoints().EndpointsOf(id) {
-			list = append(list, a.endpointViewForCaller(req, e))
-		}
+		list = a.endpointViewsForCaller(req, a.Router.Endpoints().EndpointsOf(id)...)
 		_, err := a.Cluster.Access.Account(id)
 		return admin.NewListResponse(list, err)
 	}
@@ -163,17 +167,22 @@ func operatorEndpointView(e *endpoint.Endpoint) httpapi.EndpointView {
 	return v
 }
 
-// endpointViewForCaller is like operatorEndpointView, but includes the full URL if the caller may
-// read secrets.
-func (a Admin) endpointViewForCaller(
-	req *admin.Request, e *endpoint.Endpoint,
-) httpapi.EndpointView {
-	v := operatorEndpointView(e)
-	if req.AuthorizeSecretRead() {
-		// The URL stays empty while its key is missing.
-		v.URL, _ = a.Cluster.Encryption.Keyring.Decrypt(e.URL.Text())
+// endpointViewsForCaller is like operatorEndpointView, but includes the latest attempts, and the
+// full URLs if the caller may read secrets.
+func (a Admin) endpointViewsForCaller(
+	req *admin.Request, endpoints ...*endpoint.Endpoint,
+) (views []httpapi.EndpointView) {
+	attempts := a.Service.LatestAttempts(req.Context(), endpoints...)
+	for i, e := range endpoints {
+		v := operatorEndpointView(e)
+		v.SetHealth(e.Health, attempts[i])
+		if req.AuthorizeSecretRead() {
+			// The URL stays empty while its key is missing.
+			v.URL, _ = a.Cluster.Encryption.Keyring.Decrypt(e.URL.Text())
+		}
+		views = append(views, v)
 	}
-	return v
+	return views
 }
 
 func (a Admin) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointRequest) (any, error) {
@@ -202,7 +211,7 @@ func (a Admin) changeEndpoint(req *admin.Request, c endpoint.Change) (any, error
 	if result.Replayed {
 		req.SetHeader("Idempotent-Replayed", "true")
 	}
-	return a.endpointViewForCaller(req, result.Endpoint), nil
+	return a.endpointViewsForCaller(req, result.Endpoint)[0], nil
 }
 
 func (a Admin) forceBreaker(req *admin.Request, mode breaker.OverrideMode) (any, error) {
@@ -364,7 +373,7 @@ func (a Admin) TestProvider(
 
 func (a Admin) webhookReceiverAdminOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /receivers/:receiver/retry", Summary: "retry the messages waiting for :receiver now",
+		Route: routeRetryReceiver, Summary: "retry the messages waiting for :receiver now",
 		MinRole: admin.RoleOperator,
 		Handle:  a.handleRetryFailingReceiver,
 		HandleOnNode: admin.NewNodeHandler(func(

@@ -40,7 +40,9 @@ func (s *destinationsToReevaluate) add(account, destination string) {
 	retry.TrySignal(s.wake)
 }
 
-const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
+// reevaluationInterval is the least time between two calls for one destination, which make all of
+// its retries due. It is also the wait after a store error.
+const reevaluationInterval = time.Second
 
 // run calls reevaluate for each added destination, until the call succeeds or ctx is canceled. Each
 // destination has its own goroutine, so a destination with a large backlog delays no other. If a
@@ -59,8 +61,9 @@ func (s *destinationsToReevaluate) run(
 		for _, d := range s.startPending() {
 			calls.Go(func() {
 				defer s.finish(d)
-				for reevaluate(ctx, d.account, d.destination) != nil {
-					if retry.Sleep(ctx, endpointChangeRetryDelay) != nil {
+				for {
+					err := reevaluate(ctx, d.account, d.destination)
+					if retry.Sleep(ctx, reevaluationInterval) != nil || err == nil {
 						return
 					}
 				}
@@ -104,9 +107,14 @@ func (s *Service) WatchDestinations(ctx context.Context) error {
 	return nil
 }
 
-// reevaluateEndpoint schedules a re-evaluation of the messages that wait for e. It includes the
-// destination for resends even if e is not ordered, because e may have been ordered earlier.
+// reevaluateEndpoint schedules a re-evaluation of the messages that wait for e, and lets one of them
+// probe an open circuit breaker. It includes the destination for resends even if e is not ordered,
+// because e may have been ordered earlier.
 func (s *Service) reevaluateEndpoint(e *endpoint.Endpoint) {
+	if !e.IsDisabled() {
+		s.cfg.Cluster.Breakers.RequestProbe(webhook.ServiceNameForStoredURL(e.URL), e.Account)
+	}
+
 	destination := webhook.DestinationFor(e.ID)
 	s.changedDestinations.add(e.Account, destination)
 	s.changedDestinations.add(e.Account, destination+webhook.ResendDestinationSuffix)

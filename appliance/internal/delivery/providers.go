@@ -145,7 +145,9 @@ func (rt *Router) Destination(m *message.Message) string {
 			platform, _ := rt.cfg.Cluster.Access.PlatformOf(message.AccountID(m.Account))
 			destination = webhook.DestinationForPlatform(platform.Name())
 		}
-		if !m.ResendOf.IsZero() && rt.isEndpointOrdered(m.To) {
+		if m.IsTestEvent {
+			destination += "/" + sink.TestEventPath
+		} else if !m.ResendOf.IsZero() && rt.isEndpointOrdered(m.To) {
 			destination += webhook.ResendDestinationSuffix
 		}
 	case message.ChannelEmail:

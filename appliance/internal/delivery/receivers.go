@@ -73,7 +73,7 @@ func (s *Service) RecordExpiredWebhooks(changes []sink.OutcomeChange) {
 }
 
 // fillReceiverDetails sets r.Host. If the receiver is a registered endpoint, it also sets
-// r.EndpointID and r.Account. An endpoint's replicated state decides whether and since when the
+// r.EndpointID and r.Account. An endpoint's health decides whether and since when the
 // endpoint is failing, so that the status page agrees with the portal and the CLI.
 func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing bool) {
 	route := sink.ParseRoute(r.Name)
@@ -83,7 +83,10 @@ func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) (isFailing boo
 		return true
 	}
 	e, _ := s.cfg.Cluster.Endpoints.Get(id)
-	if e == nil || e.State() != endpoint.StateFailing {
+	if e == nil {
+		return false
+	}
+	if e = s.cfg.Router.withLatestHealth(e); e.State() != endpoint.StateFailing {
 		return false
 	}
 	view := operatorEndpointView(e)

@@ -34,12 +34,13 @@ type ResendResponse struct {
 // ResendOneResponse is the response of POST /messages/MESSAGE/resend. Like a ResendRequest, that
 // request is safe to repeat.
 type ResendOneResponse struct {
-	// ID is that of the copy. It is omitted if the message has already been resent.
+	// ID is that of the first copy. It is omitted if the message has already been resent.
 	ID message.ID `json:"id,omitzero"`
 }
 
 // ResendRejection says why a message cannot be resent.
 type ResendRejection struct {
-	ID   message.ID `json:"id"`
-	Code string     `json:"code"` // not_found or not_resendable
+	ID message.ID `json:"id"`
+	// Code is not_found, not_resendable, account_deleted, endpoint_deleted or endpoint_disabled.
+	Code string `json:"code"`
 }

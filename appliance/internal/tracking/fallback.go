@@ -66,7 +66,8 @@ func (t *Tracker) pairedResendHistories(
 
 	resends, err := t.findResendsOnAllNodes(ctx, accountID, groups)
 	for i := range resends {
-		pairedHistories[i].Arrived = pairedHistories[i].Arrived || resends[i].Arrived
+		pairedHistories[i].Arrived = pairedHistories[i].Arrived ||
+			!resends[i].ArrivedResendID.IsZero()
 	}
 	return histories, err
 }
@@ -90,14 +91,17 @@ func (t *Tracker) getOtherOfPair(
 // addFallbackMessage adds the fallback of r to its view. A list usually has both messages.
 func (t *Tracker) addFallbackMessage(
 	req *admin.Request, v *httpapi.MessageView, r *message.Record, listed []message.Record,
+	listedResends message.Resends,
 ) {
 	if v.Fallback.IsZero() {
 		return
 	}
 	isFallback := func(other message.Record) bool { return other.ID == v.Fallback }
 	if i := slices.IndexFunc(listed, isFallback); i >= 0 {
-		v.FallbackMessage = new(req.MessageView(&listed[i]))
+		v.FallbackMessage = new(t.viewWithResends(req, &listed[i], listedResends))
 	} else if f, err := t.cfg.Store.GetEnvelope(req.Context(), r.Account, v.Fallback); err == nil {
-		v.FallbackMessage = new(req.MessageView(&f))
+		if resends, err := t.FindResends(req.Context(), "", f); err == nil {
+			v.FallbackMessage = new(t.viewWithResends(req, &f, resends))
+		}
 	}
 }

@@ -20,6 +20,9 @@ func (t *Tracker) listMessages(
 	if q.Cursor.IsZero() {
 		t.awaitNewestMessageStored(ctx)
 	}
+	if q.Outcome != "" || !q.FailedAfter.IsZero() {
+		return t.listTrouble(ctx, accountID, q)
+	}
 	return withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Page, error) {
 		return t.listWithLiveState(ctx, q)
 	})

@@ -73,6 +73,7 @@ func (t *Tracker) Operations(onResend func(*message.Message)) []admin.Operation 
 	}, {
 		Route: "POST /messages/:message/resend", Summary: "resend message :message",
 		MinRole: admin.RoleOperator, AllowSupportRole: true,
+		Query:  access.Inputs{"recipients": access.AnyRole},
 		Handle: func(req *admin.Request) (any, error) { return t.resendOne(req, onResend) },
 	}, {
 		Route:   "GET /messages/:message/suppressions",
@@ -124,17 +125,37 @@ func (t *Tracker) runActionOnRequestedMessage(
 		return httpapi.MessageIDView{ID: id}, nil
 	}
 
-	v := req.MessageView(&r)
+	// Only a lookup can fail here without having had an effect.
+	resends, err := t.FindResends(req.Context(), "", r)
+	if err != nil && req.HTTP.Method == http.MethodGet {
+		return nil, err
+	}
+
+	v := t.viewWithResends(req, &r, resends)
 	if r.IsEvent() {
-		t.addSummary(req, &v, summarize(r.Deliveries, len(r.Deliveries) == maxEventDeliveries))
+		isPartial := len(r.Deliveries) == maxEventDeliveries
+		t.addSummary(req, &v, summarize(r.Deliveries, resends, isPartial))
 	}
 	t.addEndpointURLs(req, &v, true)
 	t.addProvider(&v, &r)
-	t.addFallbackMessage(req, &v, &r, nil)
+	t.addFallbackMessage(req, &v, &r, nil, nil)
 	t.explainBounces(req.Context(), &v, &r)
-	v.Title = t.findTitles(req.Context(), r)[r.ID]
+	v.Title = t.findTitles(req, r)[r.ID]
 	t.addTexts(req, &v)
 	return v.WithRequestedID(id), nil
+}
+
+// viewWithResends returns the view of r, with what became of its resends and whether it can have
+// another.
+func (t *Tracker) viewWithResends(
+	req *admin.Request, r *message.Record, resends message.Resends,
+) httpapi.MessageView {
+	v := req.MessageView(r)
+	v.AddResends(r, resends)
+	if !r.Status.IsPending() {
+		v.ResendRefusal = t.resendRefusal(r)
+	}
+	return v
 }
 
 // addProvider names the provider of r, which must not come from a list.
@@ -176,8 +197,12 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 			return t.listMessages(req.Context(), "", q)
 		}
 		isNationalNumber := normalizePhoneFilter(&q)
-		if q.Status == 0 && q.Type == "" && q.WebhookID.IsZero() && q.Host == nil &&
-			!isNationalNumber {
+		isForTrouble := q.Outcome != "" || !q.FailedAfter.IsZero()
+		if isForTrouble { // as in the status page's counts, a test key's messages are no trouble
+			q.Mode = message.LiveOnly
+		}
+		if !isForTrouble && q.Status == 0 && q.Type == "" && q.WebhookID.IsZero() &&
+			q.Host == nil && !q.OnlyCallbacks && !isNationalNumber {
 			return list(q)
 		}
 		return skipEmptyPages(q, list)
@@ -188,12 +213,17 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		return nil, err
 	}
 
+	resends, err := t.FindResends(req.Context(), "", page.Records...)
+	if err != nil {
+		return nil, err
+	}
+
 	summaries := summarizeEvents(req.Context(), liveLister{t}, page.Records)
-	titles := t.findTitles(req.Context(), page.Records...)
+	titles := t.findTitles(req, page.Records...)
 	return httpapi.NewPage(page, func(r *message.Record) httpapi.MessageView {
-		v := req.MessageView(r)
+		v := t.viewWithResends(req, r, resends)
 		v.Title = titles[r.ID]
-		t.addFallbackMessage(req, &v, r, page.Records)
+		t.addFallbackMessage(req, &v, r, page.Records, resends)
 		t.addTexts(req, &v)
 		if summary, isKnown := summaries[r.ID]; isKnown {
 			t.addSummary(req, &v, summary)

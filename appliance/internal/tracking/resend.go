@@ -12,7 +12,6 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
 
@@ -50,26 +49,7 @@ func (t *Tracker) ResendHistories(
 	}
 
 	for i := range records {
-		r, h := &records[i], &histories[i]
-		h.Add(r)
-		if r.ResendOf.IsZero() || h.Arrived || h.Pending {
-			continue
-		}
-
-		// The record is a failed resend. Look up the original message, which may have reached its
-		// recipient.
-		original, err := t.Get(ctx, accountID, r.ResendOf)
-		if errors.Is(err, message.ErrNotFound) {
-			continue // retention has deleted the original
-		}
-		if err != nil {
-			return nil, fmt.Errorf("get message %s: %w", r.ResendOf, err)
-		}
-		for _, m := range append(original.Deliveries, original) {
-			if m.ResendGroup() == groups[i] {
-				h.Add(&m)
-			}
-		}
+		histories[i].Add(&records[i])
 	}
 	return histories, nil
 }
@@ -87,15 +67,29 @@ func (t *Tracker) findResendsOnAllNodes(
 	if err != nil {
 		return nil, err
 	}
+	for i, remote := range t.findRemoteResends(ctx, accountID, groups) {
+		histories[i].Merge(remote)
+	}
+	return histories, nil
+}
+
+// findRemoteResends merges the histories of the other nodes. It returns nil if none has any.
+func (t *Tracker) findRemoteResends(
+	ctx context.Context, accountID string, groups []message.ResendGroup,
+) (histories []message.ResendHistory) {
 	ctx, cancel := context.WithTimeout(ctx, resendLookupTimeout)
 	defer cancel()
 	req := newNodeRequest(routeFindResends, accountID, groups)
 	admin.CallOtherNodes(ctx, t.cfg.Nodes, req, func(remote []message.ResendHistory, _ error) {
+		if histories == nil {
+			histories = remote
+			return
+		}
 		for i := range remote {
 			histories[i].Merge(remote[i])
 		}
 	})
-	return histories, nil
+	return histories
 }
 
 // findLocalResends summarizes the resends in the store, including any that this node has just
@@ -110,144 +104,44 @@ func (t *Tracker) findLocalResends(
 	return withQuerySlot(ctx, t, accountID, query)
 }
 
-// historyFinder is ResendHistories or pairedResendHistories.
-type historyFinder func(context.Context, string, []message.Record) ([]message.ResendHistory, error)
-
-// resendBatch handles POST /messages/resend. It resends the messages oldest first. It skips an
-// unsuccessful message if its history says that it has reached the recipient or is waiting to be
-// sent. If the message itself was successful, the resend is forced; see
-// message.ResendHistory.NeedsResend.
-func (t *Tracker) resendBatch(
-	req *admin.Request, body ResendRequest, findHistories historyFinder,
-	onResend func(message.ID, *message.Message),
-) (*ResendResponse, error) {
-	priority, known := message.ParsePriority(cmp.Or(body.Priority, message.Low.String()))
-	if !known || len(body.IDs) == 0 || len(body.IDs) > MaxResendBatch {
-		return nil, problem.New(problem.Invalid, fmt.Sprintf("invalid resend request: specify 1 "+
-			"to %d ids, and a priority of critical, high, normal or low", MaxResendBatch))
-	}
-
-	var resp ResendResponse
-	// The call is deferred so that the count is logged even if an error ends the batch early.
-	defer func() { req.AddLogAttr("resent", resp.ResentCount) }()
-
-	records, rejections, err := t.selectResendable(req.Context(), body.IDs)
-	if err != nil {
-		return nil, err
-	}
-	resp.MatchedCount, resp.Rejected = len(records), rejections
-	if body.Priority == "" && len(body.IDs) == 1 && len(records) == 1 {
-		priority = records[0].Priority
-	}
-
-	histories, err := findHistories(req.Context(), "", records)
-	if err != nil {
-		return nil, err
-	}
-
-	resentGroups := map[message.ResendGroup]bool{}
+// FindResends implements httpapi.MessageService.
+func (t *Tracker) FindResends(
+	ctx context.Context, accountID string, records ...message.Record,
+) (message.Resends, error) {
+	// The records may be many resends of one message, whose group must be read only once.
+	wanted := map[message.ResendGroup]bool{}
 	for i := range records {
-		r, isForced := &records[i], records[i].Status.IsSuccessful()
-		if resentGroups[r.ResendGroup()] || !histories[i].NeedsResend(isForced, time.Now()) {
-			resp.AlreadyResentCount++
-			continue
-		}
-		resentGroups[r.ResendGroup()] = true
-		if body.DryRun {
-			continue
-		}
-
-		receipt, err := t.appendResend(req.Context(), r.ID, priority, &histories[i], isForced,
-			onResend)
-		switch {
-		case errors.Is(err, message.ErrWALFull), errors.Is(err, message.ErrClosed):
-			walFullProblem := problem.New(problem.Unavailable,
-				"the WAL is not accepting messages; it is safe to retry the request, because "+
-					"messages that were already resent are skipped")
-			return nil, fmt.Errorf("%w: %w", walFullProblem, err)
-		case receipt.IsIdempotentReplay, errors.Is(err, message.ErrIdempotencyInProgress):
-			resp.AlreadyResentCount++
-		case err != nil:
-			return nil, err
-		default:
-			resp.ResentCount++
+		for _, group := range records[i].ResendGroups() {
+			wanted[group] = true
 		}
 	}
-	return &resp, nil
+	if len(wanted) == 0 {
+		return nil, nil
+	}
+
+	groups := slices.Collect(maps.Keys(wanted))
+	query := func(ctx context.Context) ([]message.ResendHistory, error) {
+		return t.cfg.Store.ResendHistories(ctx, groups)
+	}
+	histories, err := withQuerySlot(ctx, t, accountID, query)
+	if errors.Is(err, message.ErrUnavailable) && !errors.Is(err, message.ErrStoreBusy) {
+		// Another node may still reach the store, and the records may have come from there.
+		histories = t.findRemoteResends(ctx, accountID, groups)
+	}
+	if histories == nil {
+		return nil, fmt.Errorf("find resends: %w", err)
+	}
+	return resendsOf(groups, histories), nil
 }
 
-// resendOne handles POST /messages/MESSAGE/resend. It ignores the other message of a pair, because
-// the page has warned of that one.
-func (t *Tracker) resendOne(req *admin.Request, onResend func(*message.Message)) (any, error) {
-	id, err := message.ParseID(req.Param("message"))
-	if err != nil {
-		return nil, message.ErrNotFound
-	}
-	var resp ResendOneResponse
-	batch, err := t.resendBatch(req, ResendRequest{IDs: []message.ID{id}}, t.ResendHistories,
-		func(copyID message.ID, m *message.Message) {
-			resp.ID = copyID
-			onResend(m)
-		})
-	switch {
-	case err != nil || len(batch.Rejected) == 0:
-		return resp, err
-	case batch.Rejected[0].Code == "not_found":
-		return nil, message.ErrNotFound
-	}
-	return nil, problem.New(problem.NotResendable,
-		"the message is still pending, or its content was deleted")
-}
-
-// selectResendable returns the records of the messages that can be resent, and a rejection for each
-// remaining ID. The records are sorted by when the original message was accepted. They omit the
-// message content, because the content of a whole batch may not fit in memory.
-func (t *Tracker) selectResendable(
-	ctx context.Context, ids []message.ID,
-) (records []message.Record, rejections []ResendRejection, _ error) {
-	for _, id := range ids {
-		switch r, err := t.GetRecordForResend(ctx, "", id); {
-		case errors.Is(err, message.ErrNotFound):
-			rejections = append(rejections, ResendRejection{ID: id, Code: "not_found"})
-		case errors.Is(err, httpapi.ErrNotResendable):
-			rejections = append(rejections, ResendRejection{ID: id, Code: "not_resendable"})
-		case err != nil:
-			return nil, nil, err
-		default:
-			r.Message = r.WithoutContent()
-			records = append(records, r)
+func resendsOf(groups []message.ResendGroup, histories []message.ResendHistory) message.Resends {
+	resends := message.Resends{}
+	for i, h := range histories {
+		if !h.LastResendID.IsZero() {
+			resends[groups[i]] = h
 		}
 	}
-	slices.SortStableFunc(records, func(a, b message.Record) int {
-		return a.WebhookID().Compare(b.WebhookID())
-	})
-	return records, rejections, nil
-}
-
-// appendResend appends a copy of a message to the WAL on behalf of an operator.
-func (t *Tracker) appendResend(
-	ctx context.Context, id message.ID, priority message.Priority, history *message.ResendHistory,
-	isForced bool, onResend func(message.ID, *message.Message),
-) (message.Receipt, error) {
-	defer t.BeginResend()()
-	r, err := t.GetRecordForResend(ctx, "", id)
-	if err != nil {
-		return message.Receipt{}, fmt.Errorf("get message %s: %w", id, err)
-	}
-	m := r.CopyForResend(time.Now())
-	m.Priority = priority
-	m.SetResendIdempotencyKey(id, history, isForced)
-	if m.IsEvent() {
-		account := message.AccountID(m.Account)
-		for _, e := range t.cfg.Cluster.Endpoints.SubscribedTo(account, m.Type) {
-			m.EndpointIDs = append(m.EndpointIDs, e.ID)
-		}
-	}
-	receipt, err := t.cfg.WAL.Append(ctx, &m)
-	if err == nil && !receipt.IsIdempotentReplay {
-		onResend(receipt.ID, &m)
-	}
-	return receipt, err
+	return resends
 }
 
 // activeResends tracks the resends that may have read their original, but whose copy is not in the

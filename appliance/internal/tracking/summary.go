@@ -19,12 +19,16 @@ const (
 // outcomes lists the keys of httpapi.DeliverySummary.Counts, worst first.
 var outcomes = []string{"failed", "retrying", "pending", "canceled", "erased", "delivered"}
 
-func outcomeOf(delivery *message.Record) string {
+// outcomeOf counts a delivery that was resent by what became of the resends.
+func outcomeOf(delivery *message.Record, resends message.Resends) string {
+	history := resends[delivery.ResendGroup()]
 	switch status := delivery.Status; {
 	case status == message.Stored: // see message.Record.Tombstone
 		return "erased"
-	case status.IsSuccessful():
+	case status.IsSuccessful(), history.Arrived:
 		return "delivered"
+	case history.Pending:
+		return "retrying"
 	case status == message.Canceled:
 		return "canceled"
 	case !status.IsPending():
@@ -40,12 +44,14 @@ type summary struct {
 	counts    map[string]int
 	isPartial bool
 	worst     message.Record
+	resends   message.Resends
 }
 
-func summarize(deliveries []message.Record, isPartial bool) summary {
-	s, worstRank := summary{counts: map[string]int{}, isPartial: isPartial}, len(outcomes)
+func summarize(deliveries []message.Record, resends message.Resends, isPartial bool) summary {
+	s := summary{counts: map[string]int{}, isPartial: isPartial, resends: resends}
+	worstRank := len(outcomes)
 	for i := range deliveries {
-		outcome := outcomeOf(&deliveries[i])
+		outcome := outcomeOf(&deliveries[i], resends)
 		s.counts[outcome]++
 		if rank := slices.Index(outcomes, outcome); rank < worstRank {
 			s.worst, worstRank = deliveries[i], rank
@@ -56,25 +62,27 @@ func summarize(deliveries []message.Record, isPartial bool) summary {
 
 type messageLister interface {
 	List(context.Context, message.Query) (message.Page, error)
+	FindResends(context.Context, string, ...message.Record) (message.Resends, error)
 }
 
 // liveLister adds what only this node's dispatcher knows, such as the attempts during an outage.
-type liveLister struct{ tracker *Tracker }
+type liveLister struct{ *Tracker }
 
 func (l liveLister) List(ctx context.Context, q message.Query) (message.Page, error) {
-	page, err := l.tracker.cfg.Store.List(ctx, q)
+	page, err := l.cfg.Store.List(ctx, q)
 	for i := range page.Records {
-		page.Records[i].State = l.tracker.currentMessageState(&page.Records[i], nil)
+		page.Records[i].State = l.currentMessageState(&page.Records[i], nil)
 	}
 	return page, err
 }
 
 // summarizeEvents returns the summaries of the stored events among records, as far as it can read
-// them in time. Each takes one scan of adjacent IDs, and no request to another node.
+// them in time. Each takes one scan of adjacent IDs, and no request to another node. The resends of
+// all their deliveries take one more query.
 func summarizeEvents(
 	ctx context.Context, store messageLister, records []message.Record,
 ) map[message.ID]summary {
-	ctx, cancel := context.WithTimeout(ctx, summariesTimeout)
+	scanCtx, cancel := context.WithTimeout(ctx, summariesTimeout)
 	defer cancel()
 	var events []message.ID
 	for i := range records {
@@ -82,14 +90,30 @@ func summarizeEvents(
 			events = append(events, r.ID)
 		}
 	}
-	summaries := map[message.ID]summary{}
+
+	pages := map[message.ID]message.Page{}
+	var unsuccessful []message.Record
 	for _, id := range events {
-		page, err := store.List(ctx, message.Query{Event: id, OmitContent: true,
+		page, err := store.List(scanCtx, message.Query{Event: id, OmitContent: true,
 			Limit: min(maxEventDeliveries, maxSummarizedDeliveries/len(events))})
 		if err != nil {
 			break // the list is useful without the remaining summaries
 		}
-		summaries[id] = summarize(page.Records, !page.Next.IsZero())
+		pages[id] = page
+		for _, r := range page.Records {
+			if !r.Status.IsSuccessful() {
+				unsuccessful = append(unsuccessful, r)
+			}
+		}
+	}
+
+	resends, err := store.FindResends(ctx, "", unsuccessful...)
+	if err != nil {
+		return nil
+	}
+	summaries := map[message.ID]summary{}
+	for id, page := range pages {
+		summaries[id] = summarize(page.Records, resends, !page.Next.IsZero())
 	}
 	return summaries
 }
@@ -100,6 +124,7 @@ func (t *Tracker) addSummary(req *admin.Request, event *httpapi.MessageView, s s
 		return
 	}
 	worst := req.MessageView(&s.worst)
+	worst.AddResends(&s.worst, s.resends)
 	t.addEndpointURLs(req, &worst, false)
 	event.DeliverySummary = &httpapi.DeliverySummary{
 		Counts: s.counts, IsPartial: s.isPartial, Worst: worst}

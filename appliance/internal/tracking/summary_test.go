@@ -21,7 +21,7 @@ func TestSummaryCountsOutcomesAndKeepsTheWorst(t *testing.T) {
 	} {
 		deliveries = append(deliveries, message.Record{State: state})
 	}
-	got := summarize(deliveries, false)
+	got := summarize(deliveries, nil, false)
 	want := map[string]int{
 		"failed": 2, "retrying": 1, "pending": 2, "canceled": 1, "erased": 1, "delivered": 1}
 	if !maps.Equal(got.counts, want) || got.worst.Status != message.Expired {
@@ -39,6 +39,10 @@ func (s *endlessDeliveries) List(ctx context.Context, q message.Query) (message.
 	s.read += q.Limit
 	page := message.Page{Records: make([]message.Record, q.Limit), Next: q.Event}
 	return page, retry.Sleep(ctx, s.latency)
+}
+
+func (*endlessDeliveries) FindResends(context.Context, string, ...message.Record) (message.Resends, error) {
+	return nil, nil
 }
 
 func TestSummariesOfAPageHaveABoundedCost(t *testing.T) {

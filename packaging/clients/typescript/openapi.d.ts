@@ -34,8 +34,8 @@ export interface paths {
          * List messages, newest first
          * @description A message appears in the list once it is stored in the database, usually shortly after it was accepted.
          *     Callbacks are listed only if you filter by `channel=webhook`. Deliveries of events are listed only if you filter
-         *     by `channel=webhook`, by `endpoint` or by `status`. An API key with the `endpoints` scope can list only the
-         *     messages to a single endpoint.
+         *     by `channel=webhook`, by `endpoint`, by `status` or by `outcome`. An API key with the `endpoints` scope can list
+         *     only the messages to a single endpoint.
          *
          *     If a filter matches few messages among millions, a page can contain fewer than `limit` messages, or none, even
          *     though `has_more` is true. Continue with `next_cursor`. A search by `client_ref` finds all matching messages
@@ -314,9 +314,9 @@ export interface paths {
          *     receiver gets the new message with the `webhook-id` of the original. A `reply.received` callback goes to the
          *     account's current callback URL, if it has one.
          *
-         *     Delivery of the original must have ended, and its content must not have been deleted. Otherwise, the response is
-         *     409 `not_resendable`. An API key with the `endpoints` scope can resend only messages that were sent to an
-         *     endpoint.
+         *     Delivery of the original must have ended, its content must not have been deleted, and its endpoint must not be
+         *     disabled. Otherwise, the response is 409 `not_resendable`. An API key with the `endpoints` scope can resend only
+         *     messages that were sent to an endpoint. If that endpoint's host was unreachable, it is tried again at once.
          */
         post: operations["resendMessage"];
         delete?: never;
@@ -462,6 +462,49 @@ export interface paths {
         patch: operations["changeEndpoint"];
         trace?: never;
     };
+    "/v1/endpoints/{id}/health": {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
+                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
+                 *
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+            };
+            path: {
+                /** @description The endpoint ID. */
+                id: components["parameters"]["EndpointID"];
+            };
+            cookie?: never;
+        };
+        /**
+         * Get an endpoint's latest attempt, and count its waiting and failed messages
+         * @description The counts are those of `GET /v1/messages` with `endpoint`, `outcome` and the same period. Each stops at `limit`
+         *     or after a second, and then has `at_least`. Test events count nowhere.
+         */
+        get: operations["getEndpointHealth"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/endpoints/{id}/secret": {
         parameters: {
             query?: never;
@@ -588,8 +631,58 @@ export interface paths {
          *     The request is safe to repeat at any time and needs no `Idempotency-Key`. It skips an event that has been
          *     delivered to the endpoint, or that is waiting to be sent, whether as the original or as a resend. If all resends
          *     of an event have failed, the event is resent once more.
+         *
+         *     If the endpoint's host was unreachable, it is tried again at once. For a disabled endpoint, the response is 409
+         *     `not_resendable`.
          */
         post: operations["resendToEndpoint"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/endpoints/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
+                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
+                 *
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+            };
+            path: {
+                /** @description The endpoint ID. */
+                id: components["parameters"]["EndpointID"];
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Attempt an endpoint's waiting messages now
+         * @description If the endpoint's host was unreachable, one message is tried at once, and the others follow if the host responds.
+         *     Requests that are less than a second apart are combined. A host that an operator has paused gets nothing. For a
+         *     disabled endpoint, the response is 409 `not_resendable`.
+         *
+         *     If the host does respond, all waiting messages are attempted. Each server therefore accepts five such requests
+         *     for an endpoint, and then one a minute. Enabling an endpoint that is not disabled counts as one.
+         */
+        post: operations["retryEndpoint"];
         delete?: never;
         options?: never;
         head?: never;
@@ -630,7 +723,8 @@ export interface paths {
         /**
          * Enable an endpoint
          * @description Messages that failed while the endpoint was disabled are not resent automatically. Messages that are waiting for
-         *     a retry are attempted immediately, even if the endpoint was already enabled.
+         *     a retry are attempted immediately, even if the endpoint was already enabled or its host was unreachable. If the
+         *     latest attempt has failed, the endpoint is `failing` until one succeeds.
          */
         post: operations["enableEndpoint"];
         delete?: never;
@@ -719,9 +813,12 @@ export interface paths {
          *     endpoint's state. The request body is `{type, timestamp, data}`, where `data` is the type's example in
          *     `GET /v1/event-types`, or else `{"test": true}`.
          *
+         *     The test is sent even if the host was unreachable. If it arrives at a failing endpoint, the waiting messages are
+         *     retried at once.
+         *
          *     A disabled endpoint gets no request, and the result has the error code `endpoint_disabled`. If the attempt
-         *     cannot start within 5 seconds, for example because the host's circuit breaker is open, the event is canceled
-         *     and the outcome is `not_attempted`. If there is no result after 30 seconds, the outcome is `unknown`.
+         *     cannot start within 5 seconds, for example because an operator has paused the host, the event is canceled and
+         *     the outcome is `not_attempted`. If there is no result after 30 seconds, the outcome is `unknown`.
          *
          *     The `webhook-id` header of a test event starts with `test_`, and that of a real event never does. The signature
          *     covers this header. A test event also has the unsigned header `forebay-test-event: true`.
@@ -835,7 +932,10 @@ export interface paths {
                 "Forebay-Plan"?: components["parameters"]["Plan"];
             };
             path: {
-                /** @description The provider's name. */
+                /**
+                 * @description The provider's name.
+                 * @example sms
+                 */
                 name: components["parameters"]["ProviderName"];
             };
             cookie?: never;
@@ -1041,7 +1141,10 @@ export interface paths {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /**
+                 * @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.
+                 * @example bob@example.org
+                 */
                 address: string;
             };
             cookie?: never;
@@ -1175,6 +1278,7 @@ export interface paths {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example sms */
                 provider: string;
                 token: string;
             };
@@ -1742,7 +1846,7 @@ export interface components {
             hide_from_portal?: boolean;
             /**
              * @description `failing` means that a delivery attempt has failed since the last success. `disabled` means that messages
-             *     to the endpoint fail immediately.
+             *     to the endpoint fail immediately. An endpoint that has had no attempt is `healthy` here; see EndpointHealth.
              * @enum {string}
              */
             state: "healthy" | "failing" | "disabled";
@@ -1751,8 +1855,14 @@ export interface components {
              * @description The time of the endpoint's first failure since its last success.
              */
             since?: string;
-            /** @description The receiver's response at the time when the failure was recorded: an HTTP status such as 503, or an error code. */
+            /** @description The receiver's response to a recent failure: an HTTP status such as 503, or an error code. */
             last_response?: string;
+            no_response?: components["schemas"]["NoResponse"];
+            /**
+             * Format: date-time
+             * @description When the latest attempt ended. Omitted in callbacks, and if there has been none since the server started.
+             */
+            last_attempt_at?: string;
             /** Format: date-time */
             disabled_at?: string;
             /**
@@ -1773,6 +1883,61 @@ export interface components {
              * @description When the endpoint's settings were last changed.
              */
             updated_at: string;
+        };
+        EndpointHealth: {
+            /**
+             * @description `healthy` and `failing` say whether the latest attempt has succeeded. A 429 does not count. `untried` means
+             *     that no attempt says whether the endpoint works.
+             * @enum {string}
+             */
+            state: "untried" | "healthy" | "failing" | "disabled";
+            /**
+             * Format: date-time
+             * @description The time of the endpoint's first failure since its last success.
+             */
+            since?: string;
+            last_attempt?: components["schemas"]["EndpointAttempt"];
+            waiting: components["schemas"]["WaitingCount"];
+            failed: components["schemas"]["BoundedCount"];
+        };
+        EndpointAttempt: {
+            at: components["schemas"]["Time"];
+            delivered: boolean;
+            /** @description The HTTP status of a failure, such as 503, or an error code. */
+            code?: string;
+            no_response?: components["schemas"]["NoResponse"];
+            /** @description The start of a recent response with that status. */
+            response?: string;
+        };
+        BoundedCount: {
+            count: number;
+            /** @description True if there may be more than `count`. */
+            at_least?: boolean;
+        };
+        WaitingCount: {
+            count: number;
+            /** @description True if there may be more than `count`. */
+            at_least?: boolean;
+            /** @description The `hold_reason` of the message that is due first. */
+            hold_reason?: string;
+            next_attempt_at?: components["schemas"]["Time"];
+        };
+        /**
+         * @description Why a webhook's attempt got no response: `name_not_resolved`, `connection_refused`, `certificate`, `tls` for any
+         *     other failed handshake, `timeout` or `connection_dropped`. Omitted for any other cause.
+         */
+        NoResponse: string;
+        /**
+         * @description What became of the message's resends. It names one that has arrived, or else one that is pending, or else the
+         *     latest. Omitted in callbacks and in the response to a cancellation.
+         */
+        Resend: {
+            id: components["schemas"]["Id"];
+            /**
+             * @description `arrived` means that the resend is `sent`, `delivered` or `read`.
+             * @enum {string}
+             */
+            outcome: "arrived" | "pending" | "failed";
         };
         EndpointList: {
             data: components["schemas"]["Endpoint"][];
@@ -1950,6 +2115,7 @@ export interface components {
             outcome: string;
             /** @description The HTTP status of the receiver's response, such as 204. */
             channel_code?: string;
+            no_response?: components["schemas"]["NoResponse"];
             duration_ms: number;
             /** @description The first kilobyte of the receiver's response, as plain text. */
             response?: string;
@@ -2487,6 +2653,9 @@ export interface components {
             fallback_of?: components["schemas"]["Id"];
             /** @description The ID of the message or event that this message resends. After several resends, this is always the ID of the original. */
             resend_of?: components["schemas"]["Id"];
+            resend?: components["schemas"]["Resend"];
+            /** @description True for a resend that has not arrived, although its original had. */
+            original_arrived?: boolean;
             error?: components["schemas"]["Failure"];
             /** @description The delivery attempts. If there were many attempts, only the most recent ones are included. */
             attempts?: components["schemas"]["Attempt"][];
@@ -2521,6 +2690,7 @@ export interface components {
             address?: string;
             status: components["schemas"]["Status"];
             error: components["schemas"]["Failure"];
+            resend?: components["schemas"]["Resend"];
         };
         /**
          * @description The delivery of an event to one endpoint. A delivery is a separate message whose `event` field contains the
@@ -2537,6 +2707,7 @@ export interface components {
             hold_reason?: string;
             error?: components["schemas"]["Failure"];
             attempts?: components["schemas"]["Attempt"][];
+            resend?: components["schemas"]["Resend"];
         };
         /** @description Why the message did not arrive, or why its last attempt failed. */
         Failure: {
@@ -2594,6 +2765,7 @@ export interface components {
              */
             outcome: string;
             channel_code?: string;
+            no_response?: components["schemas"]["NoResponse"];
             duration_ms: number;
             /**
              * @description The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
@@ -2893,7 +3065,10 @@ export interface components {
         Plan: string;
         /** @description The endpoint ID. */
         EndpointID: string;
-        /** @description The provider's name. */
+        /**
+         * @description The provider's name.
+         * @example sms
+         */
         ProviderName: string;
         /**
          * @description Makes the request safe to retry. For `buffer.idempotency_ttl` (default: 24 hours), a request with the same key
@@ -2963,6 +3138,12 @@ export interface components {
     pathItems: never;
 }
 export type Endpoint = components['schemas']['Endpoint'];
+export type EndpointHealth = components['schemas']['EndpointHealth'];
+export type EndpointAttempt = components['schemas']['EndpointAttempt'];
+export type BoundedCount = components['schemas']['BoundedCount'];
+export type WaitingCount = components['schemas']['WaitingCount'];
+export type NoResponse = components['schemas']['NoResponse'];
+export type Resend = components['schemas']['Resend'];
 export type EndpointList = components['schemas']['EndpointList'];
 export type EndpointTypes = components['schemas']['EndpointTypes'];
 export type EndpointOrdered = components['schemas']['EndpointOrdered'];
@@ -3060,6 +3241,12 @@ export interface operations {
         parameters: {
             query?: {
                 status?: components["schemas"]["Status"];
+                /**
+                 * @description `waiting` lists the messages that are queued or being sent. `failed` lists what has still not arrived: the
+                 *     `failed`, `undelivered`, `rejected`, `suppressed` and `expired` messages of which no resend has arrived or is
+                 *     pending. If the resends have failed too, only the latest is listed. Neither value lists test events.
+                 */
+                outcome?: "waiting" | "failed";
                 channel?: components["schemas"]["Channel"];
                 /** @description A recipient. An email matches by its first recipient and by every address in its `to`. */
                 to?: string;
@@ -3387,6 +3574,7 @@ export interface operations {
     countByReference: {
         parameters: {
             query: {
+                /** @example order-1042 */
                 client_ref: string;
             };
             header?: {
@@ -3445,6 +3633,7 @@ export interface operations {
     cancelByReference: {
         parameters: {
             query: {
+                /** @example order-1042 */
                 client_ref: string;
             };
             header?: {
@@ -4141,6 +4330,72 @@ export interface operations {
             507: components["responses"]["Problem"];
         };
     };
+    getEndpointHealth: {
+        parameters: {
+            query?: {
+                /** @description Counts only messages that were accepted at or after this time. */
+                accepted_after?: string;
+                /** @description Counts only messages that were accepted before this time. */
+                accepted_before?: string;
+                limit?: number;
+            };
+            header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
+                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
+                 *
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
+            path: {
+                /** @description The endpoint ID. */
+                id: components["parameters"]["EndpointID"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The endpoint's health. */
+            200: {
+                headers: {
+                    "Forebay-Pressure": components["headers"]["Pressure"];
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["EndpointHealth"];
+                };
+            };
+            400: components["responses"]["Problem"];
+            401: components["responses"]["Unauthenticated"];
+            403: components["responses"]["Problem"];
+            404: components["responses"]["Problem"];
+            406: components["responses"]["Problem"];
+            422: components["responses"]["Problem"];
+            429: components["responses"]["RateLimited"];
+            431: components["responses"]["Problem"];
+            503: components["responses"]["RetryLater"];
+        };
+    };
     getEndpointSecret: {
         parameters: {
             query?: never;
@@ -4343,8 +4598,68 @@ export interface operations {
             404: components["responses"]["Problem"];
             406: components["responses"]["Problem"];
             408: components["responses"]["Problem"];
+            409: components["responses"]["Problem"];
             413: components["responses"]["Problem"];
             415: components["responses"]["Problem"];
+            422: components["responses"]["Problem"];
+            429: components["responses"]["RateLimited"];
+            431: components["responses"]["Problem"];
+            503: components["responses"]["RetryLater"];
+        };
+    };
+    retryEndpoint: {
+        parameters: {
+            query?: never;
+            header?: {
+                /**
+                 * @description The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+                 *     with other keys. An account name has 1 to 64 characters (A-Z, a-z, 0-9, `.`, `_` and `-`), starts with a letter
+                 *     or digit, and is case-sensitive. If the key has no access to the account, the response is 403.
+                 */
+                "Forebay-Account"?: components["parameters"]["Account"];
+                /**
+                 * @description The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+                 *     `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+                 *     plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+                 *     when the plan is unchanged. The plan must have the same providers as the account's current plan or, for a new
+                 *     account, as the platform's plan.
+                 *
+                 *     The response is 422 `invalid` if there is no such plan, or if the account does not exist and neither this
+                 *     header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+                 *     new account.
+                 */
+                "Forebay-Plan"?: components["parameters"]["Plan"];
+                /**
+                 * @description Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+                 *     omit the header, Forebay generates an ID.
+                 */
+                "X-Request-Id"?: components["parameters"]["RequestId"];
+            };
+            path: {
+                /** @description The endpoint ID. */
+                id: components["parameters"]["EndpointID"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The messages are due. */
+            204: {
+                headers: {
+                    RateLimit: components["headers"]["RateLimit"];
+                    "RateLimit-Policy": components["headers"]["RateLimitPolicy"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            400: components["responses"]["Problem"];
+            401: components["responses"]["Unauthenticated"];
+            403: components["responses"]["Problem"];
+            404: components["responses"]["Problem"];
+            408: components["responses"]["Problem"];
+            409: components["responses"]["Problem"];
+            413: components["responses"]["Problem"];
             422: components["responses"]["Problem"];
             429: components["responses"]["RateLimited"];
             431: components["responses"]["Problem"];
@@ -4536,6 +4851,11 @@ export interface operations {
         };
         requestBody?: {
             content: {
+                /**
+                 * @example {
+                 *       "type": "invoice.paid"
+                 *     }
+                 */
                 "application/json": components["schemas"]["EndpointTestEvent"];
             };
         };
@@ -4710,7 +5030,10 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description The provider's name. */
+                /**
+                 * @description The provider's name.
+                 * @example sms
+                 */
                 name: components["parameters"]["ProviderName"];
             };
             cookie?: never;
@@ -4768,7 +5091,10 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description The provider's name. */
+                /**
+                 * @description The provider's name.
+                 * @example sms
+                 */
                 name: components["parameters"]["ProviderName"];
             };
             cookie?: never;
@@ -4841,7 +5167,10 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description The provider's name. */
+                /**
+                 * @description The provider's name.
+                 * @example sms
+                 */
                 name: components["parameters"]["ProviderName"];
             };
             cookie?: never;
@@ -4957,6 +5286,11 @@ export interface operations {
         };
         requestBody?: {
             content: {
+                /**
+                 * @example {
+                 *       "ttl_seconds": 3600
+                 *     }
+                 */
                 "application/json": components["schemas"]["NewPortalLink"];
             };
         };
@@ -5086,6 +5420,11 @@ export interface operations {
         };
         requestBody: {
             content: {
+                /**
+                 * @example address,reason
+                 *     bob@example.org,bounce
+                 *     +12025550199,unsubscribe
+                 */
                 "text/csv": string;
             };
         };
@@ -5143,13 +5482,22 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /**
+                 * @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.
+                 * @example bob@example.org
+                 */
                 address: string;
             };
             cookie?: never;
         };
         requestBody?: {
             content: {
+                /**
+                 * @example {
+                 *       "reason": "manual",
+                 *       "scope": "all"
+                 *     }
+                 */
                 "application/json": components["schemas"]["NewSuppression"];
             };
         };
@@ -5210,7 +5558,10 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
-                /** @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored. */
+                /**
+                 * @description An email address, a phone number with a leading +, a WhatsApp user ID, or a recipient ID (such as a chat ID) of one of the account's `http` providers. Letter case is ignored.
+                 * @example bob@example.org
+                 */
                 address: string;
             };
             cookie?: never;
@@ -5297,8 +5648,10 @@ export interface operations {
     checkHook: {
         parameters: {
             query?: {
+                /** @example subscribe */
                 "hub.mode"?: string;
                 "hub.verify_token"?: string;
+                /** @example 1158201444 */
                 "hub.challenge"?: string;
             };
             header?: {
@@ -5344,6 +5697,36 @@ export interface operations {
         };
         requestBody: {
             content: {
+                /**
+                 * @example {
+                 *       "object": "whatsapp_business_account",
+                 *       "entry": [
+                 *         {
+                 *           "id": "102290129340398",
+                 *           "changes": [
+                 *             {
+                 *               "field": "messages",
+                 *               "value": {
+                 *                 "messaging_product": "whatsapp",
+                 *                 "metadata": {
+                 *                   "display_phone_number": "12025550100",
+                 *                   "phone_number_id": "106540352242922"
+                 *                 },
+                 *                 "statuses": [
+                 *                   {
+                 *                     "id": "wamid.HBgLMTIwMjU1NTAxMjM",
+                 *                     "status": "delivered",
+                 *                     "timestamp": "1795440002",
+                 *                     "recipient_id": "12025550123"
+                 *                   }
+                 *                 ]
+                 *               }
+                 *             }
+                 *           ]
+                 *         }
+                 *       ]
+                 *     }
+                 */
                 "application/json": Record<string, never>;
             };
         };
@@ -5384,6 +5767,25 @@ export interface operations {
         };
         requestBody: {
             content: {
+                /**
+                 * @example From: MAILER-DAEMON@mail.example.org
+                 *     Subject: Undelivered mail
+                 *     Content-Type: multipart/report; report-type=delivery-status; boundary=part
+                 *
+                 *     --part
+                 *     Content-Type: text/plain
+                 *
+                 *     The mailbox does not exist.
+                 *     --part
+                 *     Content-Type: message/delivery-status
+                 *
+                 *     Reporting-MTA: dns; mail.example.org
+                 *
+                 *     Final-Recipient: rfc822; bob@example.org
+                 *     Action: failed
+                 *     Status: 5.1.1
+                 *     --part--
+                 */
                 "*/*": string;
             };
         };
@@ -5416,6 +5818,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example sms */
                 provider: string;
                 token: string;
             };
@@ -5452,6 +5855,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example sms */
                 provider: string;
                 token: string;
             };
@@ -5459,6 +5863,7 @@ export interface operations {
         };
         requestBody?: {
             content: {
+                /** @example {"MessageSid": "SM0123456789abcdef0123456789abcdef", "From": "+12025550123", "Body": "Thank you!"} */
                 "*/*": string;
             };
         };
@@ -5687,6 +6092,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example favicon-32x32.png */
                 file: string;
             };
             cookie?: never;
@@ -5728,6 +6134,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example theme.css */
                 file: string;
             };
             cookie?: never;
@@ -5769,6 +6176,7 @@ export interface operations {
                 "X-Request-Id"?: components["parameters"]["RequestId"];
             };
             path: {
+                /** @example rate_limited */
                 code: string;
             };
             cookie?: never;

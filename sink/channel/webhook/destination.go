@@ -41,7 +41,8 @@ const ResendDestinationSuffix = "/resend"
 // EndpointIDOf returns the ID of the endpoint that a route leads to, or would lead to if it were
 // not that of test messages. ok is false if the route leads anywhere else.
 func EndpointIDOf(r sink.Route) (id string, ok bool) {
-	isToEndpoint := r.Path == "" || r.Path == ResendDestinationSuffix[1:]
+	isToEndpoint := r.Path == "" || r.Path == ResendDestinationSuffix[1:] ||
+		r.Path == sink.TestEventPath
 	return r.Target, isToEndpoint && r.Provider == message.ChannelWebhook.String() &&
 		endpoint.IsID(r.Target)
 }

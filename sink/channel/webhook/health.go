@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"log/slog"
 	"maps"
 	"net"
@@ -48,8 +49,8 @@ const (
 	restartGrace = 15 * time.Minute
 )
 
-// HealthMonitor decides the state of endpoints, which the APIs, the status page, the portal and the
-// CLI all show. A failed request makes an endpoint failing, and a successful one makes it healthy.
+// HealthMonitor decides the replicated state of endpoints. A failed request makes an endpoint
+// failing, and a successful one makes it healthy. Whatever shows that state corrects it with Latest.
 //
 // By default, the monitor warns the account when an endpoint has been failing for a day. It
 // disables the endpoint after five days of failures, or immediately on a 410 Gone response.
@@ -67,6 +68,7 @@ type HealthMonitor struct {
 	// block briefly.
 	WarnEndpointOwner func(context.Context, *endpoint.Endpoint)
 	Logger            *slog.Logger
+	Latest            LatestAttempts
 
 	mu                 sync.Mutex                       // guards the following fields
 	failuresByEndpoint map[string]*endpointFailureState // keyed by endpoint ID
@@ -94,6 +96,7 @@ type requestResult struct {
 	account          string
 	ok, endpointGone bool
 	responseCode     string // becomes endpoint.Health.LastResponse
+	cause            string // becomes endpoint.Attempt.Cause
 
 	// recordDomainResult sets these fields, which describe the domain.
 	succeededAt, failingSince time.Time
@@ -135,6 +138,10 @@ func (h *HealthMonitor) observeAttempt(
 	}
 	h.recordDomainResult(receiverDomain(target.url), result, r, target.endpoint)
 	if target.endpoint != nil {
+		if cause := errors.Unwrap(err); cause != nil && status == 0 {
+			result.cause = sink.SummarizeResponse(cause.Error())
+		}
+		h.Latest.record(target.endpoint, result)
 		h.recordEndpointResult(ctx, target.endpoint, result)
 	}
 }

@@ -34,6 +34,7 @@ type resendFixture struct {
 	receiver   *appliancetest.WebhookReceiver
 	endpointID string
 	eventIDs   []string
+	isFailing  bool // makes resendAll use failResendsOf
 }
 
 func newResendFixture(t *testing.T, n *appliancetest.Node) *resendFixture {
@@ -45,6 +46,21 @@ func newResendFixture(t *testing.T, n *appliancetest.Node) *resendFixture {
 
 func (f *resendFixture) postEndpointAction(action string) {
 	appliancetest.MustCallEndpointsAPI[any](f.node, "POST", "/"+f.endpointID+"/"+action, nil)
+}
+
+// failResendsOf makes the resends of request fail at once. The endpoint must be disabled, and is so
+// again afterward.
+func (f *resendFixture) failResendsOf(request func()) {
+	setBreaker := func(state string) {
+		_, err := f.node.Admin.ForceBreaker(f.t.Context(), "webhook", state)
+		must(f.t, "set the breaker", err)
+	}
+
+	setBreaker("open")
+	f.postEndpointAction("enable")
+	request()
+	f.postEndpointAction("disable")
+	setBreaker("auto")
 }
 
 // submitEvent submits an event and appends its ID to f.eventIDs. The payload is the event's index
@@ -77,8 +93,17 @@ func (f *resendFixture) resendAll(n *appliancetest.Node, fields map[string]any) 
 	body := map[string]any{"since": "2000-01-01T00:00:00Z"}
 	maps.Copy(body, fields)
 	for range 10 {
-		resp := appliancetest.MustCallEndpointsAPI[httpapi.BulkResendResponse](n, "POST",
-			"/"+f.endpointID+"/resend", body)
+		var resp httpapi.BulkResendResponse
+		request := func() {
+			resp = appliancetest.MustCallEndpointsAPI[httpapi.BulkResendResponse](n, "POST",
+				"/"+f.endpointID+"/resend", body)
+		}
+		if f.isFailing {
+			f.failResendsOf(request)
+		} else {
+			request()
+		}
+
 		resent += resp.Resent
 		if !resp.HasMore {
 			return resent
@@ -151,21 +176,22 @@ func TestBulkResendSkipsEventsThatHaveArrivedOrAreBeingResent(t *testing.T) {
 			f.submitEvent(c.Nodes[1+i%3])
 		}
 		f.waitForIdempotencyKeyExpiry()
-		failedResendID := f.resendOne(two, f.eventIDs[0], toEndpoint)
+		// Only a resend to all endpoints is accepted while the first is disabled, and fails there.
+		failedResendID := f.resendOne(two, f.eventIDs[0], "")
 		// This resend fails too. The bulk resend must still resend the event only once.
-		f.resendOne(three, f.eventIDs[5], toEndpoint)
+		f.resendOne(three, f.eventIDs[5], "")
 		f.waitForIdempotencyKeyExpiry()
 
 		f.postEndpointAction("enable")
-		f.resendOne(three, failedResendID, "")
+		f.resendOne(three, failedResendID, toEndpoint)
 		f.resendOne(one, f.listMessages()[1].ID.String(), "")
 		f.resendOne(two, f.eventIDs[2], "") // resend the event to both endpoints
 		f.submitEvent(two)                  // event 7 is delivered without needing a resend
 		f.waitForIdempotencyKeyExpiry()
 		f.postEndpointAction("disable")
 		// The next two resends fail, but the endpoint has already received both events.
-		f.resendOne(one, f.eventIDs[1], toEndpoint)
-		f.resendOne(one, f.eventIDs[7], toEndpoint)
+		f.resendOne(one, f.eventIDs[1], "")
+		f.resendOne(one, f.eventIDs[7], "")
 		f.waitForIdempotencyKeyExpiry()
 		f.postEndpointAction("enable")
 		time.Sleep(time.Second) // until every node has reacted, which ends the endpoint's backoffs
@@ -247,11 +273,13 @@ func TestBulkResendDoesNotLoopOverItsOwnFailedResends(t *testing.T) {
 		for range eventCount {
 			f.submitEvent(f.node)
 		}
+		f.isFailing = true
 		for pass := range 2 {
 			f.waitForIdempotencyKeyExpiry()
 			f.checkResendAll(f.node, fmt.Sprint("pass ", pass), nil, eventCount)
 		}
 		f.waitForIdempotencyKeyExpiry()
+		f.isFailing = false
 		f.postEndpointAction("enable")
 		f.checkResendAll(f.node, "enabled endpoint", nil, eventCount)
 		f.waitForIdempotencyKeyExpiry()
@@ -282,7 +310,10 @@ func TestResentEventsArriveInOrderWithOriginalTimeAndPayload(t *testing.T) {
 				arrival{time.Now(), r.Header.Get("forebay-event-time"), string(body)})
 			time.Sleep(time.Second)
 		}))
-		f := &resendFixture{t: t, node: appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)}
+		f := &resendFixture{
+			t:    t,
+			node: appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...),
+		}
 		f.endpointID, _ = f.node.AddEndpoint(receiver.URL)
 		f.postEndpointAction("disable")
 		for range eventCount {
@@ -292,7 +323,7 @@ func TestResentEventsArriveInOrderWithOriginalTimeAndPayload(t *testing.T) {
 		}
 		f.waitForIdempotencyKeyExpiry()
 		sinceNowFilter := map[string]any{"since": time.Now()}
-		f.checkResendAll(f.node, "disabled endpoint", nil, eventCount)
+		f.failResendsOf(func() { f.checkResendAll(f.node, "disabled endpoint", nil, eventCount) })
 		f.waitForIdempotencyKeyExpiry()
 		f.postEndpointAction("enable")
 		// This event keeps the endpoint busy until all resends are in the queue.
@@ -340,8 +371,12 @@ func TestOperatorResendsOldestFirstAndSkipsDeliveredMessages(t *testing.T) {
 	testenv.SkipIfShort(t)
 	t.Parallel()
 	acceptance.SimulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
-		f := newResendFixture(t,
-			appliancetest.Start(t, append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL)...))
+		f := newResendFixture(
+			t,
+			appliancetest.Start(
+				t,
+				append(options, appliancetest.WithWebhooks, withShortIdempotencyTTL)...),
+		)
 		for range 3 {
 			f.submitEvent(f.node)
 		}
@@ -363,7 +398,8 @@ func TestOperatorResendsOldestFirstAndSkipsDeliveredMessages(t *testing.T) {
 			return ids
 		}
 		f.waitForIdempotencyKeyExpiry()
-		resend(failedIDsNewestFirst(), "3 resent, 0 skipped") // the resends fail too
+		f.failResendsOf(func() { resend(failedIDsNewestFirst(), "3 resent, 0 skipped") })
+		f.waitForIdempotencyKeyExpiry()
 		f.postEndpointAction("enable")
 		f.resendOne(f.node, f.listMessages()[1].ID.String(), "")
 		resend(failedIDsNewestFirst(), "2 resent, 4 skipped")

@@ -30,7 +30,8 @@ var portalRoutes = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v
 	"PATCH /v1/endpoints/{id}", "DELETE /v1/endpoints/{id}", "GET /v1/endpoints/{id}/secret",
 	"POST /v1/endpoints/{id}/secret/rotate",
 	"POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
-	"POST /v1/endpoints/{id}/resend", "GET /v1/endpoints/{id}/deliveries/{message}"}
+	"POST /v1/endpoints/{id}/resend", "GET /v1/endpoints/{id}/deliveries/{message}",
+	"GET /v1/endpoints/{id}/health", "POST /v1/endpoints/{id}/retry"}
 
 // TestPortalKeyIsRejectedOnOtherRoutes calls every route of the public and admin APIs with the API
 // key of a portal link. A new route must reject that key or be added to portalRoutes.

@@ -107,7 +107,10 @@ func TestLinkResendCannotPassForOriginal(t *testing.T) {
 			"metadata": map[string]string{"order": "order-1"}, "callback_url": receiver.URL + "/status"})
 		time.Sleep(time.Minute)
 		callbacks := len(receiver.AcceptedBodies("/status"))
-		link.Expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "")
+		gone := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(http.StatusGone)
+		}))
+		platform.Expect(200, "PATCH /v1/endpoints/"+endpointID, `{"url":"`+gone.URL+`"}`)
 		resend := acceptance.FirstID(link.Expect(202, "POST /v1/messages/"+id+"/resend", ""))
 		n.WaitForStatus(resend, "failed")
 		time.Sleep(time.Minute)

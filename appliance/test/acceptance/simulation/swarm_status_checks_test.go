@@ -270,7 +270,7 @@ func (c *checker) checkAttempts() {
 }
 
 // mayHaveLostFirstPlace reports whether a message may have been first at an ordered endpoint, and
-// have left that place in any other way than by an attempt.
+// have left that place without an attempt, and without ending.
 func (c *checker) mayHaveLostFirstPlace(m *storedMessage) bool {
 	attempted := period{m.requests[0].start, m.requests[len(m.requests)-1].end}
 	view := period{c.viewAt(attempted.start, propagationDelay).start, attempted.end}
@@ -284,7 +284,7 @@ func (c *checker) mayHaveLostFirstPlace(m *storedMessage) bool {
 		return isAhead && other.dueAt().After(other.AcceptedAt) && len(other.requests) > 0 &&
 			other.requests[0].overlaps(attempted)
 	})
-	return m.is("canceled", "expired") || m.Error.Code == "endpoint_disabled" || wasDisplaced ||
+	return m.Error.Code == "endpoint_disabled" || wasDisplaced ||
 		c.hasChanged(ordered, attempted) ||
 		c.mayBe(setting{name: settingSuspended, owner: m.planned.account.name}, on, view)
 }

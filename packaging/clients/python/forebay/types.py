@@ -11,6 +11,7 @@ _AttemptRequired = TypedDict("_AttemptRequired", {
 })
 _AttemptOptional = TypedDict("_AttemptOptional", {
     "channel_code": str,
+    "no_response": str,
     "response": str,
 }, total=False)
 class Attempt(_AttemptRequired, _AttemptOptional): ...
@@ -26,6 +27,11 @@ _FailureOptional = TypedDict("_FailureOptional", {
 }, total=False)
 class Failure(_FailureRequired, _FailureOptional): ...
 
+Resend = TypedDict("Resend", {
+    "id": str,
+    "outcome": Literal["arrived", "pending", "failed"],
+})
+
 _DeliveryRequired = TypedDict("_DeliveryRequired", {
     "endpoint": str,
     "final": bool,
@@ -38,6 +44,7 @@ _DeliveryOptional = TypedDict("_DeliveryOptional", {
     "hold_reason": str,
     "maybe_sent": bool,
     "next_attempt_at": str,
+    "resend": Resend,
 }, total=False)
 class Delivery(_DeliveryRequired, _DeliveryOptional): ...
 
@@ -52,6 +59,7 @@ _LeftOutRecipientRequired = TypedDict("_LeftOutRecipientRequired", {
 })
 _LeftOutRecipientOptional = TypedDict("_LeftOutRecipientOptional", {
     "address": str,
+    "resend": Resend,
 }, total=False)
 class LeftOutRecipient(_LeftOutRecipientRequired, _LeftOutRecipientOptional): ...
 
@@ -90,9 +98,11 @@ _MessageOptional = TypedDict("_MessageOptional", {
     "maybe_sent": bool,
     "metadata": dict[str, str],
     "next_attempt_at": str,
+    "original_arrived": bool,
     "pricing": Pricing,
     "provider_id": str,
     "read_at": str,
+    "resend": Resend,
     "resend_of": str,
     "scheduled_at": str,
     "sent_at": str,
@@ -173,7 +183,9 @@ _EndpointOptional = TypedDict("_EndpointOptional", {
     "headers": list[str],
     "headers_locked": bool,
     "hide_from_portal": bool,
+    "last_attempt_at": str,
     "last_response": str,
+    "no_response": str,
     "ordered": bool,
     "reason": Literal["account", "operator", "gone", "failed"],
     "since": str,
