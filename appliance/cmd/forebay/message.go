@@ -97,19 +97,22 @@ func fallbackInUse(fields map[string]*jsonNode) map[string]*jsonNode {
 	own, _ := message.ParseStatus(formatCell(fields["status"]))
 	switch status, _ := message.ParseStatus(formatCell(fallback["status"])); {
 	case !status.Valid(), status == message.Canceled, own == message.Delivered, own == message.Read,
-		status == message.Scheduled && !slices.Contains(message.FailureStatuses, own):
+		status == message.Scheduled && !own.IsFailure():
 		return nil
 	}
 	return fallback
 }
 
-// printMessageList adds the status of a fallback that is in use to that of its first message.
+// printMessageList adds to a message's status what became of its fallback and its resends.
 func printMessageList(w io.Writer, result any) {
 	page := toJSONNode(result)
 	for _, m := range cmp.Or(fieldsByName(page)["data"], &jsonNode{}).children {
 		fields := fieldsByName(m)
 		if fallback := fallbackInUse(fields); fallback != nil {
 			fields["status"].text += ", fallback " + formatCell(fallback["status"])
+		}
+		if outcome := fieldsByName(fields["resend"])["outcome"]; outcome != nil {
+			fields["status"].text += ", resend " + formatCell(outcome)
 		}
 	}
 	printTableOf(w, page, "id", "accepted_at", "status", "channel", "priority", "account", "to",

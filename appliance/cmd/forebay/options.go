@@ -89,8 +89,7 @@ func commandOptions() map[string][]commandOption {
 		"endpoint enable":  {endpointView},
 		"endpoint disable": {endpointView},
 
-		"provider list": {withResultPrinter(tablePrinter("name", "channel", "from", "fallback", "breaker", "queued",
-			"sent", "failed", "stop_reason"))},
+		"provider list": {withResultPrinter(printProviderList)},
 		"provider show": {withResultPrinter(printProviderFields)},
 		"provider test": {requiredStringFlag("to")},
 
@@ -117,7 +116,7 @@ func commandOptions() map[string][]commandOption {
 
 		"message list": {sinceFlag, untilFlag, withParsedFlag("limit", "limit", parsePageSize),
 			nonEmptyStringFlags("account", "status", "channel", "to", "client-ref", "type", "host"),
-			stringFlags("cursor"), callbacksFlag,
+			nonEmptyStringFlags("outcome"), stringFlags("cursor"), callbacksFlag,
 			withResultPrinter(printMessageList)},
 		"message release": {withSuccessText("released")},
 

@@ -172,9 +172,33 @@ func printTable(w io.Writer, list []*jsonNode, names []string) {
 // a list of objects.
 func printFields(w io.Writer, result any) { printObject(w, toJSONNode(result)) }
 
+func printProviderList(w io.Writer, result any) {
+	list := toJSONNode(result)
+	for _, provider := range cmp.Or(fieldsByName(list)["data"], &jsonNode{}).children {
+		markPartialCounts(provider)
+	}
+	printTableOf(w, list, "name", "channel", "from", "fallback", "breaker", "queued", "sent", "failed",
+		"stop_reason")
+}
+
+// markPartialCounts replaces a provider's field counts_partial with a mark on its counts.
+func markPartialCounts(provider *jsonNode) {
+	fields := fieldsByName(provider)
+	if fields["counts_partial"] == nil {
+		return
+	}
+
+	for _, name := range []string{"sent", "failed"} {
+		fields[name].text = "at least " + fields[name].text
+	}
+	provider.children = slices.DeleteFunc(provider.children,
+		func(field *jsonNode) bool { return field == fields["counts_partial"] })
+}
+
 // printProviderFields is printFields with a readable send rate.
 func printProviderFields(w io.Writer, result any) {
 	provider := toJSONNode(result)
+	markPartialCounts(provider)
 	if rate := fieldsByName(provider)["rate"]; rate != nil {
 		perSecond, _ := strconv.ParseFloat(rate.text, 64)
 		rate.text = fmt.Sprintf("%.1f/s", perSecond)

@@ -169,6 +169,29 @@ func TestProviderRateIsRoundedAndHasUnit(t *testing.T) {
 	}
 }
 
+func TestProviderCountsAreMarkedAsLowerBounds(t *testing.T) {
+	var out strings.Builder
+	partial := dispatch.ChannelStats{Name: "a", SentCount: 5, AreCountsPartial: true}
+	printProviderFields(&out, partial)
+	printProviderList(&out, map[string]any{"data": []dispatch.ChannelStats{partial, {SentCount: 7}}})
+	for _, want := range []string{"sent\tat least 5\n", "\tat least 5\tat least 0\t", "\t7\t0\t"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("want %q in:\n%s", want, &out)
+		}
+	}
+}
+
+func TestMessageListSaysWhatBecameOfAResend(t *testing.T) {
+	var out strings.Builder
+	printMessageList(&out, map[string]any{"data": []map[string]any{
+		{"status": "failed", "resend": map[string]any{"outcome": "arrived"}}, {"status": "expired"}}})
+	for _, want := range []string{"\tfailed, resend arrived\t", "\texpired\t"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("want %q in:\n%s", want, &out)
+		}
+	}
+}
+
 // A provider also accepts a message for a phone that is off.
 func TestStatusDoesNotCallAcceptedMessagesDelivered(t *testing.T) {
 	var s monitor.Status
