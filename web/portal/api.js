@@ -45,9 +45,10 @@ export class APIError extends Error {
 
 function errorMessageFor(status, problem) {
   if (status === 0) return "Could not connect. Check your network and try again.";
+  if (status === 429 && problem.detail?.includes("retried too often")) return problem.detail;
   if (status === 429) return "Your account has reached a usage limit. Try again later.";
   if (status >= 500) return "Something went wrong on our side. Try again in a moment.";
-  if (problem.code === "not_resendable")
+  if (problem.code === "not_resendable" && !problem.detail?.includes("disabled"))
     return "This event cannot be resent because it is still pending or is too old.";
   return problem.detail ?? `The request failed with status ${status}.`;
 }
@@ -73,8 +74,11 @@ function idempotencyKeyFor(request) {
   return unconfirmedChange.key;
 }
 
-/** request sends a request to a path below /v1 and returns the parsed response, or throws APIError. */
-export async function request(method, path, fields) {
+/**
+ * request sends a request to a path below /v1 and returns the parsed response, or throws APIError.
+ * signal aborts the request, and reviver is passed to JSON.parse.
+ */
+export async function request(method, path, fields, { signal, reviver } = {}) {
   const isChange = method !== "GET",
     body = isChange ? JSON.stringify(fields ?? {}) : undefined,
     headers = { Authorization: "Bearer " + apiKey, "Content-Type": "application/json" };
@@ -86,7 +90,7 @@ export async function request(method, path, fields) {
       method,
       cache: "no-store",
       redirect: "error",
-      signal: AbortSignal.timeout(requestTimeoutMs),
+      signal: AbortSignal.any([AbortSignal.timeout(requestTimeoutMs), signal ?? []].flat()),
       headers,
       body,
     });
@@ -96,7 +100,7 @@ export async function request(method, path, fields) {
   }
 
   if (isChange && response.ok) unconfirmedChange = undefined;
-  if (response.ok) return text ? JSON.parse(text) : {};
+  if (response.ok) return text ? JSON.parse(text, reviver) : {};
 
   let problem;
   try {
@@ -111,20 +115,18 @@ export async function request(method, path, fields) {
   throw error;
 }
 
-/**
- * fetchDeliveries returns one page of an endpoint's deliveries, newest first. It leaves out test
- * events, whose results say nothing about the delivery of real events.
- */
-export async function fetchDeliveries(endpointID, limit, parameters = {}) {
-  const query = new URLSearchParams({ endpoint: endpointID, limit, ...parameters });
-  const page = await request("GET", "/messages?" + query);
-  return { ...page, data: page.data.filter((delivery) => !delivery.test_event) };
-}
+/** fetchHealth returns an endpoint's latest attempt, and counts its waiting and failed events. */
+export const fetchHealth = (endpointID, parameters = {}) =>
+  request("GET", `/endpoints/${endpointID}/health?` + new URLSearchParams(parameters));
+
+/** keepNumbers makes JSON.stringify write numbers as they were parsed, where the browser can. */
+const keepNumbers = (_, value, context) =>
+  (typeof value === "number" && JSON.rawJSON?.(context.source)) || value;
 
 let cachedEventTypes;
 
 /** fetchEventTypes returns the catalog of event types that customers can subscribe to. */
 export async function fetchEventTypes() {
-  cachedEventTypes ??= (await request("GET", "/event-types")).data;
+  cachedEventTypes ??= (await request("GET", "/event-types", {}, { reviver: keepNumbers })).data;
   return cachedEventTypes;
 }

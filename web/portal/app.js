@@ -1,5 +1,6 @@
 // Entry point of the portal. It shows the view that the URL selects and refreshes it periodically.
-import { $, setText, setVisible } from "../static/dom.js";
+import { $, setText, setVisible, showToast } from "../static/dom.js";
+import { Latest } from "../static/latest.js";
 import { APIError, readAPIKey, apiKey, appEvents } from "./api.js";
 import * as catalogView from "./catalog.js";
 import * as endpointView from "./endpoint.js";
@@ -8,7 +9,7 @@ import { platformName } from "./components.js";
 
 const pollIntervalMs = 5000;
 
-let latestRefreshID = 0; // only the latest refresh may render its results
+const refreshes = new Latest();
 let renderedQuery; // the query string of the view that is on screen
 let pollTimer;
 let hasNavigated = false; // whether the customer has switched views since the page loaded
@@ -32,41 +33,40 @@ function closeDialogs() {
  * - isNew is true if the view is not on screen yet.
  * - isCurrent() turns false when this refresh is superseded and must not render anymore.
  * - show(sectionID, headingID, title) reveals the view once it has content.
+ *
+ * After an error, it calls the view's clear function, which removes what may no longer be true.
  */
-async function refresh() {
+function refresh() {
   clearTimeout(pollTimer);
   if (sessionEnded) return;
 
-  const refreshID = ++latestRefreshID,
-    query = location.search,
-    endpointID = new URLSearchParams(query).get("endpoint");
-  const view = {
-    isNew: renderedQuery !== query,
-    isCurrent: () => refreshID === latestRefreshID,
-    show(sectionID, headingID, title) {
-      showSection(sectionID, title);
-      // Do not take the focus on the initial load: the portal may be embedded in another page.
-      if (view.isNew && hasNavigated) $(headingID).focus({ preventScroll: true });
-      renderedQuery = query;
-    },
+  const query = location.search,
+    endpointID = new URLSearchParams(query).get("endpoint"),
+    page = endpointID ? endpointView : query === "?catalog" ? catalogView : overviewView,
+    isNew = renderedQuery !== query;
+  const show = (sectionID, headingID, title) => {
+    showSection(sectionID, title);
+    // Do not take the focus on the initial load: the portal may be embedded in another page.
+    if (isNew && hasNavigated) $(headingID).focus({ preventScroll: true });
+    renderedQuery = query;
   };
 
-  let errorMessage = "";
-  try {
-    if (endpointID) await endpointView.load(view, endpointID);
-    else if (query === "?catalog") await catalogView.load(view);
-    else await overviewView.load(view);
-  } catch (error) {
-    if (!(error instanceof APIError)) throw error;
-    if (error.status === 404 && view.isNew && view.isCurrent())
-      return navigate("./", "replaceState");
-    errorMessage =
-      error.status === 404
-        ? "This item no longer exists."
-        : "This page could not be updated. Retrying automatically.";
-  }
+  refreshes.run(
+    (signal) => page.load({ isNew, isCurrent: () => !signal.aborted, show }, endpointID),
+    () => finishRefresh(""),
+    (error) => {
+      if (!(error instanceof APIError)) throw error;
+      if (error.status === 404 && endpointID) {
+        showToast("This endpoint no longer exists.");
+        return navigate("./", "replaceState");
+      }
+      page.clear?.();
+      return finishRefresh("This page could not be updated. Retrying automatically.");
+    },
+  );
+}
 
-  if (!view.isCurrent()) return;
+function finishRefresh(errorMessage) {
   setText($("refresh-error"), errorMessage);
   setVisible("refresh-error", errorMessage);
   pollTimer = setTimeout(() => document.hidden || refresh(), pollIntervalMs);
@@ -92,7 +92,7 @@ function handleNavigation() {
 /** endSession stops refreshing, clears the signing secret and replaces the view with a message. */
 function endSession(title, text) {
   sessionEnded = true;
-  latestRefreshID++;
+  refreshes.cancel();
   closeDialogs();
   setText($("secret"), "");
   setText($("session-ended-title"), title);

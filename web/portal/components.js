@@ -1,5 +1,6 @@
 // UI components and helpers that several views of the portal share.
 import { $, el, setAttr, setText, showToast } from "../static/dom.js";
+import { Latest } from "../static/latest.js";
 
 /** platformName is the product name that customers know (the setting portal.name), or "". */
 export const platformName = $("platform").textContent;
@@ -58,10 +59,28 @@ export const onClick = (buttonID, action, errorID) =>
     runButtonAction($(buttonID), action, errorID && $(errorID)),
   );
 
+/**
+ * onSubmit runs action when a dialog's form is submitted. The action gets a signal that is aborted
+ * when the dialog closes. From then on, the dialog may be about something else.
+ */
 export function onSubmit(formID, buttonID, errorID, action) {
+  const submissions = new Latest(),
+    dialog = $(formID).closest("dialog");
+  const finish = (error) => {
+    setText($(errorID), error?.message);
+    setAttr($(buttonID), "aria-busy", false);
+  };
+
   $(formID).addEventListener("submit", (event) => {
     event.preventDefault();
-    runButtonAction($(buttonID), action, $(errorID));
+    if (submissions.isBusy) return;
+    setText($(errorID), "");
+    setAttr($(buttonID), "aria-busy", "true");
+    submissions.run(action, () => finish(), finish);
+  });
+  dialog.addEventListener("close", () => {
+    submissions.cancel();
+    finish();
   });
 }
 

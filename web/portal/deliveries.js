@@ -1,22 +1,22 @@
-// The paginated table of an endpoint's deliveries, and the dialog with one delivery's details.
-import { $, el, syncList, setAttr, setText, setVisible, showToast } from "../static/dom.js";
-import { renderTimeline, scheduleEntries } from "../static/timeline.js";
-import { formatCount, formatDuration } from "../static/format.js";
-import { request, notifyChanged, fetchEventTypes } from "./api.js";
-import { highlightSyntax, renderTag, indentJSON, onClick, renderIfChanged } from "./components.js";
+// The paginated table of an endpoint's deliveries.
+import { $, el, syncList, setAttr, setText, setVisible } from "../static/dom.js";
+import { formatCount } from "../static/format.js";
+import { notifyChanged, fetchEventTypes } from "./api.js";
+import { renderTag } from "./components.js";
+import { openDeliveryDialog, refreshDeliveryDialog } from "./delivery.js";
 import { applyFilterFields, describeNoMatches, findDeliveries, offerEventTypes } from "./search.js";
-import { describeAttempt, actualAttempts, formatToSecond, deliveryStatus } from "./status.js";
+import { eventName, formatToSecond, deliveryStatus } from "./status.js";
 
-// A search can take many requests, so final results are refreshed less often.
+// A search by ID or type can take many requests, so its results are refreshed less often, unless
+// they or the endpoint's counts can have changed.
 const searchRefreshIntervalMs = 30_000;
 const typingDelayMs = 400;
 
 let endpointID;
+let waitingCount;
 let filter; // the result of applyFilterFields
 let cursors = []; // the cursors of pages 2, 3, … up to the requested page; empty for page 1
-let renderedPage; // {cursors, deliveries, nextCursor, fetchedAt}
-let endpointDisabled;
-let dialogDeliveryID;
+let renderedPage; // {cursors, deliveries, nextCursor, fetchedAt, counts}
 
 /** reset clears the table and switches it to another endpoint. */
 export function reset(id) {
@@ -25,6 +25,12 @@ export function reset(id) {
   filter = applyFilterFields();
   setVisible("filters", false);
   showPlaceholder("Loading…");
+}
+
+/** clear removes the rows. */
+export function clear() {
+  renderedPage = undefined;
+  showPlaceholder("The deliveries could not be loaded.");
 }
 
 function showPlaceholder(text) {
@@ -36,37 +42,37 @@ function showPlaceholder(text) {
   setVisible("pagination", false);
 }
 
-/** load renders the requested page. It always returns the deliveries of the unfiltered first page. */
-export async function load(view, endpoint) {
-  endpointDisabled = endpoint.state === "disabled";
-  const catalog = await fetchEventTypes();
-  const firstPage = await findDeliveries(endpointID);
-  if (!view.isCurrent()) return [];
-
+/** load renders the requested page. health is the result of fetchHealth. */
+export async function load(view, endpoint, health) {
+  const catalog = await fetchEventTypes(),
+    counts = [health.waiting.count, health.failed.count].join();
   const isSearchFresh =
-    filter &&
+    (filter?.id || filter?.type) &&
     renderedPage?.cursors === cursors &&
+    renderedPage.counts === counts &&
     renderedPage.deliveries.every((delivery) => delivery.final) &&
     Date.now() - renderedPage.fetchedAt < searchRefreshIntervalMs;
-  if (!isSearchFresh) {
-    const isFirstPage = !filter && cursors.length === 0;
-    const page = isFirstPage ? firstPage : await findDeliveries(endpointID, cursors.at(-1), filter);
-    if (!view.isCurrent()) return [];
-    renderedPage = { ...page, cursors, fetchedAt: Date.now() };
-  }
+  const page = isSearchFresh
+    ? renderedPage
+    : await findDeliveries(endpointID, cursors.at(-1), filter);
+  if (!view.isCurrent()) return;
+  renderedPage = { cursors, counts, fetchedAt: Date.now(), ...page };
+  waitingCount = health.waiting.count;
 
-  const listedTypes = renderedPage.deliveries.map((delivery) => delivery.type);
+  const listedTypes = page.deliveries.map((delivery) => delivery.type),
+    hasDeliveries = filter || cursors.length || page.deliveries.length || page.nextCursor;
   offerEventTypes([...catalog.map((type) => type.name), ...listedTypes], catalog.length > 0);
-  setVisible("filters", filter || firstPage.deliveries.length > 0 || firstPage.nextCursor);
+  for (const id of ["filters", "resend"]) setVisible(id, hasDeliveries);
 
   renderPage();
-  if ($("delivery-dialog").open) await loadDeliveryDetails();
-  return firstPage.deliveries;
+  await refreshDeliveryDialog(endpoint);
 }
 
 function describeEmptyPage() {
   if (renderedPage.nextCursor) return "Nothing found so far. Select Older to search further back.";
   if (cursors.length) return `There are no older ${filter ? "matches" : "deliveries"}.`;
+  if (filter?.status === "failed" && waitingCount)
+    return "No event has failed for good. Select “Waiting” to see those that are still being tried.";
   if (filter) return describeNoMatches(filter);
   return "No events yet. Each event will appear here with your server’s response.";
 }
@@ -85,7 +91,6 @@ function renderPage() {
   setAttr($("older"), "aria-disabled", String(!nextCursor));
   setAttr($("deliveries-table"), "aria-busy", false);
 
-  const resentIDs = new Set(deliveries.map((delivery) => delivery.resend_of));
   syncList(
     $("deliveries"),
     deliveries,
@@ -93,31 +98,23 @@ function renderPage() {
     createRow,
     (row, delivery) => {
       const status = deliveryStatus(delivery);
-      const resentNote =
-        status.kind !== "ok" && resentIDs.has(delivery.event ?? delivery.id) ? "resent later" : "";
       renderTag(row.querySelector(".tag"), status);
       setText(row.querySelector(".response"), status.response);
-      // Capitalize resentNote if it comes first.
-      setText(
-        row.querySelector(".delivery-detail"),
-        [status.detail, resentNote].filter(Boolean).join(", ").replace(/^r/, "R"),
-      );
+      setText(row.querySelector(".delivery-detail"), status.detail);
     },
   );
 }
 
-/** eventName returns a delivery's event type, or else the end of its webhook-id. */
-const eventName = ({ type, resend_of, id }) => type ?? "Webhook …" + (resend_of ?? id).slice(-8);
-
 const createRow = (delivery) =>
   el(
     "tr",
-    { onclick: () => openDeliveryDialog(delivery.id) },
+    { onclick: () => openDeliveryDialog(delivery.id, renderedPage.deliveries, goToFirstPage) },
     el(
       "td",
       {},
       el("button", { class: "event", "aria-haspopup": "dialog" }, eventName(delivery)),
-      delivery.resend_of ? el("small", {}, "resent") : null,
+      delivery.resend_of ? el("small", {}, "resend") : null,
+      delivery.test_event ? el("small", {}, "test") : null,
     ),
     el("td", {}, el("span", { class: "tag" })),
     el("td", {}, el("span", { class: "response" }), el("small", { class: "delivery-detail" })),
@@ -158,95 +155,13 @@ $("filters").addEventListener("input", () => {
   typingTimer = setTimeout(startSearch, typingDelayMs);
 });
 $("filters").addEventListener("submit", (event) => event.preventDefault());
-$("filter-clear").addEventListener("click", () => {
+$("filter-clear").addEventListener("click", () => showOnly(""));
+
+/** showOnly replaces all filters with one value of the status filter. */
+export function showOnly(status) {
   $("filters").reset();
+  $("filter-status").value = status;
   $("deliveries-title").focus({ preventScroll: true });
+  if (status) $("deliveries-title").scrollIntoView();
   startSearch();
-});
-
-function openDeliveryDialog(id) {
-  dialogDeliveryID = id;
-  renderDeliveryDetails(renderedPage.deliveries.find((delivery) => delivery.id === id));
-  setText($("delivery-error"), "");
-  setVisible("request-headers", false);
-  renderIfChanged($("request-body"), "", () => ["Loading…"]);
-  $("delivery-dialog").showModal();
-  loadDeliveryDetails().catch((error) => setText($("delivery-error"), error.message));
 }
-
-async function loadDeliveryDetails() {
-  const id = dialogDeliveryID;
-  const {
-    message: delivery,
-    webhook_id: webhookID,
-    body,
-  } = await request("GET", `/endpoints/${endpointID}/deliveries/${id}`);
-  if (id !== dialogDeliveryID) return;
-
-  renderDeliveryDetails(delivery);
-  setText(
-    $("request-headers"),
-    "webhook-id: " + webhookID + (delivery.type ? "\nforebay-event-type: " + delivery.type : ""),
-  );
-  setVisible("request-headers", true);
-  renderIfChanged($("request-body"), id, () =>
-    body ? highlightSyntax(indentJSON(body)) : [explainMissingBody(delivery)],
-  );
-}
-
-/** explainMissingBody says why there is no body. The server withholds it until it is due. */
-const explainMissingBody = (delivery) =>
-  delivery.status === "scheduled"
-    ? "The request body is hidden until the scheduled time."
-    : "The request body is not available.";
-
-function renderDeliveryDetails(delivery) {
-  const canResend = delivery.final && delivery.status !== "canceled";
-  const status = deliveryStatus(delivery);
-  setText($("delivery-id"), delivery.id);
-  setText($("delivery-title"), eventName(delivery));
-  renderTag($("delivery-state"), status);
-  setText(
-    $("delivery-summary"),
-    status.summary +
-      (canResend && endpointDisabled ? " To resend it, enable the endpoint." : ""),
-  );
-  setVisible("delivery-resend", canResend && !endpointDisabled);
-  renderTimeline($("timeline"), timelineEntries(delivery, status), formatToSecond);
-}
-
-function timelineEntries(delivery, status) {
-  const entries = [
-    { at: delivery.accepted_at, title: delivery.resend_of ? "Resend requested" : "Event created" },
-    ...scheduleEntries(delivery),
-  ];
-  for (const attempt of actualAttempts(delivery)) {
-    entries.push({
-      at: attempt.at,
-      title: describeAttempt(attempt, delivery.error),
-      quote: attempt.response,
-      kind: attempt.outcome === "sent" ? "ok" : "bad",
-      detail: `Attempt ${attempt.n}, ${formatDuration(attempt.duration_ms / 1000)}`,
-    });
-  }
-
-  if (delivery.failed_at)
-    entries.push({
-      at: delivery.failed_at,
-      title: status.label === "Missed" ? "Not sent" : "No more retries",
-    });
-  if (!delivery.final && delivery.next_attempt_at && delivery.status !== "scheduled")
-    entries.push({ at: delivery.next_attempt_at, title: "Next attempt", kind: "upcoming" });
-  return entries;
-}
-
-onClick(
-  "delivery-resend",
-  async () => {
-    await request("POST", `/messages/${dialogDeliveryID}/resend`);
-    $("delivery-dialog").close();
-    showToast("The event is being resent as a new delivery.");
-    goToFirstPage();
-  },
-  "delivery-error",
-);

@@ -1,7 +1,7 @@
 // The view of one endpoint: its health, and the actions to test, enable, disable and delete it.
 import { $, el, setAttr, setText, setVisible, confirmAction, showToast } from "../static/dom.js";
 import { formatDuration } from "../static/format.js";
-import { request, fetchEventTypes, notifyChanged } from "./api.js";
+import { request, fetchEventTypes, fetchHealth, notifyChanged } from "./api.js";
 import { exampleBody } from "./catalog.js";
 import * as deliveries from "./deliveries.js";
 import { openEndpointForm, matchesEventType } from "./form.js";
@@ -15,8 +15,15 @@ import {
   renderIfChanged,
 } from "./components.js";
 import { openResendDialog } from "./resend.js";
-import { resetSecret } from "./signing.js";
-import { troubleshootingHint, describeAttempt, attemptCode, endpointHealth } from "./status.js";
+import { refreshSecret, resetSecret } from "./signing.js";
+import {
+  troubleshootingHint,
+  describeAttempt,
+  describeWaiting,
+  attemptCode,
+  endpointHealth,
+  formatBoundedCount,
+} from "./status.js";
 
 let endpoint; // the endpoint on screen
 const endpointPath = () => "/endpoints/" + endpoint.id;
@@ -27,20 +34,49 @@ export async function load(view, id) {
   setVisible("types-catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
 
+  const hasChanged = fetched.updated_at !== endpoint?.updated_at;
   endpoint = fetched;
   if (view.isNew) {
     // Show the endpoint immediately, because its deliveries can take a while to load.
     resetSecret(fetched.id);
     deliveries.reset(fetched.id);
     render(endpointHealth(fetched));
+    renderCounts();
     view.show("endpoint", "endpoint-url", fetched.host);
+  } else if (hasChanged) {
+    await refreshSecret();
   }
 
-  const recentDeliveries = await deliveries.load(view, fetched);
+  const health = await fetchHealth(fetched.id);
   if (!view.isCurrent()) return;
-  render(endpointHealth(fetched, recentDeliveries));
-  setVisible("resend", recentDeliveries.length > 0);
+  render(endpointHealth(fetched, health));
+  renderCounts(health);
+  await deliveries.load(view, fetched, health);
 }
+
+/** clear removes the endpoint's health and its deliveries. */
+export function clear() {
+  if (!endpoint) return;
+  render(endpoint.state === "disabled" ? endpointHealth(endpoint) : { kind: "", label: "Unknown" });
+  renderCounts();
+  deliveries.clear();
+}
+
+/** renderCounts shows how many events wait or have failed, given the result of fetchHealth. */
+function renderCounts({ waiting = {}, failed = {} } = {}) {
+  const hasFailed = failed.count || failed.at_least;
+  setVisible("waiting-detail", waiting.count);
+  setText($("waiting-count"), countEvents(waiting));
+  setText($("waiting-note"), describeWaiting(waiting));
+  setVisible("retry", endpoint.state !== "disabled" && waiting.next_attempt_at);
+
+  setVisible("failed-detail", hasFailed);
+  setText($("failed-count"), countEvents(failed));
+  setVisible("failed-resend", endpoint.reason !== "operator");
+}
+
+const countEvents = (bound) =>
+  formatBoundedCount(bound) + (bound.count === 1 && !bound.at_least ? " event" : " events");
 
 function render(health) {
   const disabled = endpoint.state === "disabled",
@@ -82,7 +118,19 @@ function render(health) {
 }
 
 for (const id of ["edit", "problem-edit"]) onClick(id, () => openEndpointForm(endpoint));
-for (const id of ["resend", "problem-resend"]) onClick(id, () => openResendDialog(endpoint));
+for (const id of ["resend", "problem-resend", "failed-resend"])
+  onClick(id, () => openResendDialog(endpoint));
+for (const status of ["waiting", "failed"])
+  onClick(status + "-count", () => deliveries.showOnly(status));
+
+const attemptDelayMs = 1500; // after which most attempts that were asked for have a result
+
+onClick("retry", async () => {
+  await request("POST", endpointPath() + "/retry");
+  showToast("Trying now.");
+  await new Promise((resolve) => setTimeout(resolve, attemptDelayMs));
+  notifyChanged();
+});
 
 onClick("toggle", async () => {
   const disabling = endpoint.state !== "disabled";
@@ -128,9 +176,12 @@ function renderTestExample() {
 const notSentText =
   "No request was made, because deliveries to this endpoint are paused. Try again later.";
 
-onSubmit("test-form", "test-send", "test-error", async () => {
+onSubmit("test-form", "test-send", "test-error", async (signal) => {
   setVisible("test-result", false);
   const attempt = await request("POST", endpointPath() + "/test", { type: $("test-type").value });
+  notifyChanged();
+  if (signal.aborted) return;
+
   const delivered = attempt.outcome === "sent",
     wasNotSent = attempt.outcome === "not_attempted" || attempt.error?.code === "endpoint_disabled";
   const summary = `${describeAttempt(attempt, attempt.error)} (${formatDuration(attempt.duration_ms / 1000)}).`;
@@ -140,4 +191,5 @@ onSubmit("test-form", "test-send", "test-error", async () => {
   setText($("test-text"), wasNotSent ? notSentText : summary + hint);
   setText($("test-response"), attempt.response);
   setVisible("test-result", true);
+  $("test-result").scrollIntoView({ block: "nearest" });
 });

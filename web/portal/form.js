@@ -6,6 +6,7 @@ import { onSubmit } from "./components.js";
 import { readHeaderChanges, resetHeaderFields, setURLChanged, showHeaderError } from "./headers.js";
 
 let editedEndpoint; // undefined when adding an endpoint
+let initialFields; // {description, types} as the form first showed them
 
 /** matchesEventType reports whether any pattern, such as "*" or "invoice.*", matches the type. */
 export const matchesEventType = (patterns, type) =>
@@ -38,6 +39,7 @@ export async function openEndpointForm(endpoint) {
 
   setURLError("");
   updateEventSelection();
+  initialFields = { description: $("description-input").value.trim(), types: selectedEventTypes() };
   $("form-dialog").showModal();
 }
 
@@ -80,7 +82,8 @@ const hasCatalog = () => $("catalog").childElementCount > 0;
 
 /**
  * updateEventSelection shows the catalog, or a text field if there is no catalog. A checked wildcard
- * such as "invoice.*" checks and disables the event types that it covers.
+ * such as "invoice.*" checks and disables the event types that it covers, which get their own
+ * state back when it is unchecked.
  */
 function updateEventSelection() {
   setText($("form-error"), "");
@@ -88,7 +91,10 @@ function updateEventSelection() {
   setVisible("types-field", $("selected-events").checked && !hasCatalog());
   for (const wildcard of $("catalog").querySelectorAll(".wildcard input")) {
     for (const checkbox of wildcard.closest("div").querySelectorAll(".type:not(.wildcard) input")) {
-      if (wildcard.checked || checkbox.disabled) checkbox.checked = wildcard.checked;
+      if (checkbox.disabled === wildcard.checked) continue;
+      const ownState = checkbox.checked;
+      checkbox.checked = wildcard.checked || checkbox.dataset.ownState === "true";
+      checkbox.dataset.ownState = ownState;
       checkbox.disabled = wildcard.checked;
     }
   }
@@ -131,7 +137,33 @@ function describeURLError(detail) {
   return `The URL ${detail}.`;
 }
 
-onSubmit("form", "save", "form-error", async () => {
+/**
+ * changedTypes returns the endpoint's current event types with the customer's changes to them, or
+ * undefined if there are none. The API replaces the whole list, which another tab may have changed.
+ */
+async function changedTypes(id, selected) {
+  const added = selected.filter((type) => !initialFields.types.includes(type)),
+    removed = initialFields.types.filter((type) => !selected.includes(type));
+  if (added.length + removed.length === 0) return undefined;
+
+  const { types } = await request("GET", "/endpoints/" + id);
+  if ([...types, ...selected].includes("*")) return selected;
+  return [...new Set([...types.filter((type) => !removed.includes(type)), ...added])];
+}
+
+/** saveChanges sends only what the customer has changed, so that it undoes nobody else's change. */
+async function saveChanges(endpoint, { url, description, types, headers }) {
+  const changes = {
+    url: url === endpoint.url ? undefined : url,
+    description: description === initialFields.description ? undefined : description,
+    headers: Object.keys(headers).length ? headers : undefined,
+    types: await changedTypes(endpoint.id, types),
+  };
+  if (Object.values(changes).every((value) => value === undefined)) return endpoint;
+  return request("PATCH", "/endpoints/" + endpoint.id, changes);
+}
+
+onSubmit("form", "save", "form-error", async (signal) => {
   const url = $("url").value.trim(),
     types = selectedEventTypes();
   if (!url) return setURLError("Enter the URL that should receive events.");
@@ -139,19 +171,13 @@ onSubmit("form", "save", "form-error", async () => {
   const headers = readHeaderChanges();
   if (!headers) return undefined;
 
-  // Omit an unchanged URL: the platform may have set a URL that customers are not allowed to set.
-  const body = {
-    url: url === editedEndpoint?.url ? undefined : url,
-    description: $("description-input").value.trim(),
-    types,
-    headers,
-  };
+  const endpoint = editedEndpoint,
+    fields = { url, description: $("description-input").value.trim(), types, headers };
   let saved;
   try {
-    saved = await (editedEndpoint
-      ? request("PATCH", "/endpoints/" + editedEndpoint.id, body)
-      : request("POST", "/endpoints", body));
+    saved = await (endpoint ? saveChanges(endpoint, fields) : request("POST", "/endpoints", fields));
   } catch (error) {
+    if (signal.aborted) return showToast("The endpoint was not saved. " + error.message);
     const [fieldError] = error.fieldErrors;
     if (fieldError?.pointer === "#/url") return setURLError(describeURLError(fieldError.detail));
     if (fieldError?.pointer.startsWith("#/headers")) return showHeaderError(fieldError);
@@ -160,9 +186,10 @@ onSubmit("form", "save", "form-error", async () => {
     throw error;
   }
 
-  $("form-dialog").close();
   showToast(
-    editedEndpoint ? "Changes saved." : "Endpoint added. Send a test event to check that it works.",
+    endpoint ? "Changes saved." : "Endpoint added. Send a test event to check that it works.",
   );
-  return notifyChanged(editedEndpoint ? undefined : "?endpoint=" + saved.id);
+  if (signal.aborted) return notifyChanged();
+  $("form-dialog").close();
+  return notifyChanged(endpoint ? undefined : "?endpoint=" + saved.id);
 });

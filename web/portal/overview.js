@@ -1,14 +1,16 @@
 // The overview: a list of the account's endpoints and their health.
 import { $, el, syncList, setAttr, setText, setVisible } from "../static/dom.js";
-import { request, fetchDeliveries, fetchEventTypes } from "./api.js";
+import { request, fetchHealth, fetchEventTypes } from "./api.js";
 import { openEndpointForm } from "./form.js";
 import { renderURL, renderTag, renderEventTypes, onClick, platformName } from "./components.js";
-import { endpointHealth } from "./status.js";
+import { endpointHealth, formatBoundedCount } from "./status.js";
 
-// The portal's requests count against the account's rate limit, so each refresh fetches deliveries
-// for only a few endpoints, starting with the least recently fetched.
+// The portal's requests count against the account's rate limit, so each refresh fetches the health
+// of only a few endpoints, starting with the least recently fetched.
 const maxEndpointsPerRefresh = 5;
-const deliveryCache = new Map(); // endpoint ID → {fetchedAt, deliveries}
+const healthCache = new Map(); // endpoint ID → {fetchedAt, version, health}
+const countLimit = 100;
+let currentEndpoints; // undefined until the refresh in progress has them
 
 setText(
   $("overview-lead"),
@@ -17,29 +19,55 @@ setText(
 for (const id of ["add", "add-first"]) onClick(id, () => openEndpointForm());
 
 /**
- * load renders the list of endpoints, and then updates their health from their recent deliveries.
+ * load renders the list of endpoints, and then adds the counts of their events.
  * For view, see refresh in app.js.
  */
 export async function load(view) {
+  currentEndpoints = undefined;
   const endpoints = (await request("GET", "/endpoints")).data;
   setVisible("catalog-link", (await fetchEventTypes()).length > 0);
   if (!view.isCurrent()) return;
 
+  currentEndpoints = endpoints;
+  if (view.isNew) healthCache.clear();
   render(endpoints);
   view.show("overview", "overview-title", "Endpoints");
 
-  const fetchedAt = (endpoint) => deliveryCache.get(endpoint.id)?.fetchedAt ?? 0;
+  const fetchedAt = (endpoint) => cachedHealthOf(endpoint)?.fetchedAt ?? 0;
   for (const endpoint of endpoints
     .toSorted((a, b) => fetchedAt(a) - fetchedAt(b))
     .slice(0, maxEndpointsPerRefresh)) {
-    deliveryCache.set(endpoint.id, {
-      fetchedAt: Date.now(),
-      deliveries: (await fetchDeliveries(endpoint.id, 25)).data,
-    });
+    const health = await fetchHealth(endpoint.id, { limit: countLimit });
     if (!view.isCurrent()) return;
+    healthCache.set(endpoint.id, { fetchedAt: Date.now(), version: versionOf(endpoint), health });
     render(endpoints);
   }
 }
+
+/** clear removes the counts, which need the database, and also the list if that has failed too. */
+export function clear() {
+  healthCache.clear();
+  if (currentEndpoints) return render(currentEndpoints);
+
+  $("endpoints").replaceChildren();
+  for (const id of ["endpoints", "empty-state"]) setVisible(id, false);
+  return undefined;
+}
+
+const versionOf = ({ state, updated_at, last_attempt_at }) =>
+  [state, updated_at, Boolean(last_attempt_at)].join();
+
+/** cachedHealthOf ignores an entry that the list of endpoints has overtaken. */
+function cachedHealthOf(endpoint) {
+  const entry = healthCache.get(endpoint.id);
+  return entry?.version === versionOf(endpoint) ? entry : undefined;
+}
+
+const describeCounts = (health) =>
+  ["waiting", "failed"]
+    .filter((name) => health?.[name].count)
+    .map((name) => `${formatBoundedCount(health[name])} ${name}`)
+    .join(", ");
 
 function render(endpoints) {
   setVisible("empty-state", endpoints.length === 0);
@@ -52,14 +80,15 @@ function render(endpoints) {
     (endpoint) => endpoint.id,
     createRow,
     (row, endpoint) => {
-      const health = endpointHealth(endpoint, deliveryCache.get(endpoint.id)?.deliveries),
+      const fetched = cachedHealthOf(endpoint)?.health,
+        health = endpointHealth(endpoint, fetched),
         find = (selector) => row.querySelector(selector);
       renderURL(find("a"), endpoint.url);
       setAttr(find("a"), "title", endpoint.url);
       setText(find(".description"), endpoint.description);
       renderEventTypes(find(".chips"), endpoint.types, 3);
       renderTag(find(".tag"), health);
-      setText(find(".health-summary"), health.summary);
+      setText(find(".health-summary"), `${health.summary}\n${describeCounts(fetched)}`.trim());
     },
   );
 }

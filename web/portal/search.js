@@ -1,6 +1,6 @@
 // The filters above the table of deliveries, and the requests that find the matching deliveries.
 import { $, el, setAttr, setVisible, syncList } from "../static/dom.js";
-import { request, fetchDeliveries } from "./api.js";
+import { request } from "./api.js";
 
 const pageSize = 15;
 // A search stops after this many rounds of requests, which count against the account's rate limit.
@@ -40,7 +40,6 @@ export function applyFilterFields() {
 function describeInvalidFilter({ id, type }) {
   if (id && !idPattern.test(id))
     return "Enter a complete webhook-id or delivery ID. IDs inside a payload are not searched.";
-  if (id?.startsWith("test_")) return "This is the ID of a test event. Test events are not listed.";
   if (type && !eventTypePattern.test(type)) return "Enter the full name of one event type.";
   return "";
 }
@@ -57,33 +56,34 @@ export const describeNoMatches = (filter) =>
 export async function findDeliveries(endpointID, cursor = "", filter = {}) {
   if (describeInvalidFilter(filter)) return { deliveries: [] };
 
-  let queries;
+  let query;
   if (filter.id) {
-    const found = await fetchByDeliveryID(endpointID, filter.id);
-    if (found && found.webhook_id !== filter.id) return { deliveries: [found.message] };
+    const id = filter.id.replace("test_", ""),
+      found = await fetchByDeliveryID(endpointID, id);
+    if (found && found.webhook_id !== id) return { deliveries: [found.message] };
     // An ID starts with its creation time (UUIDv7), so older deliveries need not be searched.
-    const createdAt = Math.min(parseInt(filter.id.replace("-", "").slice(0, 12), 16), Date.now());
+    const createdAt = Math.min(parseInt(id.replace("-", "").slice(0, 12), 16), Date.now());
     const since = new Date(createdAt - maxClockSkewMs).toISOString();
-    queries = [{ webhook_id: filter.id, accepted_after: since }];
+    query = { webhook_id: id, accepted_after: since };
   } else {
-    // One option of the status filter can stand for several statuses of the API.
     const { status = "", type = "" } = filter;
-    queries = status.split(" ").map((status) => ({ status, type }));
+    query = ["waiting", "failed"].includes(status) ? { outcome: status, type } : { status, type };
   }
 
   const deliveries = [];
   // The unfiltered list is polled often, so it settles for a page that is not full.
   const wantedCount = Object.keys(filter).length ? pageSize : 1;
   for (let round = 0; round < maxSearchRounds && deliveries.length < wantedCount; round++) {
+    const parameters = { endpoint: endpointID, limit: pageSize, cursor, ...query };
     let page;
     try {
-      page = await fetchMergedPage(endpointID, cursor, queries);
+      page = await request("GET", "/messages?" + new URLSearchParams(parameters));
     } catch (error) {
       if (error.status === 429 && round > 0) break; // starting over would hit the limit again
       throw error;
     }
-    deliveries.push(...page.deliveries);
-    cursor = page.nextCursor;
+    deliveries.push(...page.data);
+    cursor = page.next_cursor;
     if (!cursor) break;
   }
 
@@ -98,21 +98,4 @@ async function fetchByDeliveryID(endpointID, id) {
     if (error.status === 404) return undefined;
     throw error;
   }
-}
-
-/**
- * fetchMergedPage merges one page of each query, newest first. A cursor is the last ID that a query
- * has examined, so the result is complete only down to the newest of the returned cursors.
- */
-async function fetchMergedPage(endpointID, cursor, queries) {
-  const deliveriesByID = new Map();
-  let nextCursor = "";
-  for (const query of queries) {
-    // Fetch more than a page, because fetchDeliveries drops test events.
-    const page = await fetchDeliveries(endpointID, 2 * pageSize, { ...query, cursor });
-    for (const delivery of page.data) deliveriesByID.set(delivery.id, delivery);
-    if (page.has_more && page.next_cursor > nextCursor) nextCursor = page.next_cursor;
-  }
-  const ids = [...deliveriesByID.keys()].filter((id) => id >= nextCursor).sort().reverse();
-  return { deliveries: ids.map((id) => deliveriesByID.get(id)), nextCursor };
 }

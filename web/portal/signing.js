@@ -13,6 +13,8 @@ import { request } from "./api.js";
 import { highlightSyntax, onClick } from "./components.js";
 import { formatToMinute } from "./status.js";
 
+const gracePeriodMs = 24 * 3600_000; // message.RotationGracePeriod
+
 let secretPath; // the API path of the current endpoint's secret
 let revealedSecret; // undefined while the secret is masked
 // Whether webhooks are also signed in the platform's own scheme, which uses the key as text.
@@ -22,6 +24,11 @@ const usesSecretText = !$("secret-text-detail").hidden;
 export function resetSecret(endpointID) {
   secretPath = `/endpoints/${endpointID}/secret`;
   renderSecret(undefined);
+}
+
+/** refreshSecret fetches the secret again if it is shown, because it may have been rotated. */
+export async function refreshSecret() {
+  if (revealedSecret) await fetchSecret();
 }
 
 function renderSecret(secret) {
@@ -64,19 +71,34 @@ async function revealSecret(method, pathSuffix = "") {
 }
 
 onClick("secret-show", () => (revealedSecret ? renderSecret(undefined) : revealSecret("GET")));
-onClick("secret-copy", async () =>
-  copyToClipboard((revealedSecret ?? (await request("GET", secretPath))).secret, "Secret"),
-);
+
+/** fetchSecret returns the current secret, which another tab may have rotated, and updates the page. */
+async function fetchSecret() {
+  const shown = revealedSecret,
+    secret = await request("GET", secretPath);
+  if (shown && revealedSecret === shown) renderSecret(secret);
+  return secret;
+}
+
+onClick("secret-copy", async () => copyToClipboard((await fetchSecret()).secret, "Secret"));
 onClick("secret-text-copy", async () => {
-  const text = (revealedSecret ?? (await request("GET", secretPath))).secret_text;
+  const text = (await fetchSecret()).secret_text;
   await (text ? copyToClipboard(text, "Secret") : revealSecret("GET"));
 });
 onClick("secret-rotate", async () => {
+  const path = secretPath,
+    { previous_until: until } = await fetchSecret();
+  if (path !== secretPath) return;
+
+  const warning =
+    new Date(until) > Date.now()
+      ? `The secret was already rotated on ${formatToMinute(new Date(until) - gracePeriodMs)}. The one from before that stops working now, so if your server still uses it, it rejects all events. `
+      : "";
   const text = usesSecretText
     ? "Update your server with the new secret right away. Until then, it may reject events, " +
       "which we will retry."
-    : "For the next 24 hours, events are signed with both the old and the new secret. Update your server to use the new secret within that time.";
-  if (!(await confirmAction("Rotate the signing secret?", text, "Rotate secret"))) return;
+    : "For the next 24 hours, events are signed with both the current and the new secret. Update your server to use the new secret within that time.";
+  if (!(await confirmAction("Rotate the signing secret?", warning + text, "Rotate secret"))) return;
   await revealSecret("POST", "/rotate");
   showToast("Signing secret rotated.");
 });

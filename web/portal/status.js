@@ -1,5 +1,5 @@
 // Describes the status of endpoints and deliveries in terms that customers understand.
-import { pluralize, formatDuration } from "../static/format.js";
+import { pluralize, formatCount, formatDuration } from "../static/format.js";
 
 const createDateFormatter = (options) => {
   const formatter = new Intl.DateTimeFormat([], { day: "numeric", month: "short", ...options });
@@ -56,22 +56,49 @@ const httpStatusTexts = {
   504: "Gateway Timeout",
 };
 
-/** describeCode returns a label for an HTTP status code, or for an error code if there is none. */
+// The label and the advice for each value of no_response, and for two error codes.
+const connectionFailures = {
+  name_not_resolved: ["Host name not found", "Check the host name and its DNS records."],
+  connection_refused: [
+    "Connection refused",
+    "Check that your server is running, and listens on the URL’s port.",
+  ],
+  certificate: [
+    "Certificate not trusted",
+    "Check that the TLS certificate has not expired, matches the host name, and comes with its intermediate certificates.",
+  ],
+  tls: ["TLS handshake failed", "Check that the URL’s port serves HTTPS with TLS 1.2 or newer."],
+  timeout: [
+    "Timed out",
+    "Check that no firewall drops the connection. Respond first, and process the event afterward.",
+  ],
+  connection_dropped: [
+    "Connection dropped",
+    "Your server or a proxy closed the connection without a response. Check their logs.",
+  ],
+  invalid_recipient: [
+    "Not a public address",
+    "The URL must point to a server on the public internet.",
+  ],
+  unknown: ["No response", "Your server may have received the request. Check its logs."],
+};
+
+/** describeCode returns a label for the result of attemptCode. */
 function describeCode(code) {
   if (/^\d+$/.test(code)) return `${code} ${httpStatusTexts[code] ?? ""}`.trim();
   if (code === "test") return "Nothing was sent";
-  return (
-    { invalid_recipient: "Not a public address", unknown: "No response" }[code] ??
-    "Connection failed"
-  );
+  return connectionFailures[code]?.[0] ?? "Connection failed";
 }
 
 /**
- * attemptCode returns the HTTP status code of a delivery attempt or test. Without a response, it
- * returns "unknown" if the request may have arrived, and otherwise the code of error.
+ * attemptCode returns the HTTP status code of a delivery attempt or test, or else why there was no
+ * response. If that is not known, it returns "unknown" if the request may have arrived, and
+ * otherwise the code of error.
  */
 export const attemptCode = (attempt, error) =>
-  attempt.channel_code ?? (attempt.outcome === "unknown" ? "unknown" : (error?.code ?? ""));
+  attempt.channel_code ??
+  attempt.no_response ??
+  (attempt.outcome === "unknown" ? "unknown" : (error?.code ?? ""));
 
 export const describeAttempt = (attempt, error) => describeCode(attemptCode(attempt, error));
 
@@ -84,14 +111,19 @@ export function troubleshootingHint(code) {
   if (/^3/.test(code)) return "Redirects are not followed. Use the redirect’s target URL instead.";
   if (/^\d/.test(code))
     return "Check your server’s logs for the cause. Any 2xx response counts as a success.";
-  if (code === "invalid_recipient") return "The URL must point to a server on the public internet.";
-  if (code === "unknown")
-    return "Your server received the request but did not respond in time. Respond first, and process the event afterward.";
-  return "Check that the host name is correct, that your server is running, and that its TLS certificate is valid.";
+  return (
+    connectionFailures[code]?.[1] ??
+    "Check that the host name is correct, that your server is running, and that its TLS certificate is valid."
+  );
 }
+
+/** eventName returns a delivery's event type, or else the end of its webhook-id. */
+export const eventName = (delivery) =>
+  delivery.type ?? "Webhook …" + (delivery.resend_of ?? delivery.id).slice(-8);
 
 const wasEndpointDisabled = (delivery) => delivery.error?.code === "endpoint_disabled";
 const isHostUnreachable = (delivery) => delivery.hold_reason === "breaker_open";
+const expiredWhileUnreachable = (delivery) => delivery.error?.message?.endsWith("breaker_open");
 
 /**
  * actualAttempts returns the attempts that tried to reach the customer's server. It omits the last
@@ -105,6 +137,45 @@ export const actualAttempts = (delivery) =>
  * status tag, the last response, a short note for the table, and a sentence for the dialog.
  */
 export function deliveryStatus(delivery) {
+  const own = ownStatus(delivery),
+    resent = delivery.resend?.outcome;
+  if (own.kind === "ok") return resent ? { ...own, detail: resendNotes[resent] } : own;
+  if (resent === "arrived")
+    return {
+      ...own,
+      kind: "ok",
+      label: "Resent",
+      detail: "Delivered by a resend",
+      summary: "This delivery did not succeed, but a resend has reached your server.",
+    };
+  if (resent === "pending")
+    return {
+      ...own,
+      kind: "warn",
+      label: "Resending",
+      detail: resendNotes.pending,
+      summary: "This delivery did not succeed. A resend is on its way.",
+    };
+  if (delivery.original_arrived)
+    return {
+      ...own,
+      kind: "",
+      label: "Not repeated",
+      detail: "The original was delivered",
+      summary: "This resend did not succeed, but your server had already received the event.",
+    };
+  return resent ? { ...own, detail: resendNotes.failed } : own;
+}
+
+/** resendNotes has a short note for each value of resend.outcome. */
+export const resendNotes = {
+  arrived: "A resend arrived too",
+  pending: "A resend is pending",
+  failed: "A resend failed",
+};
+
+/** ownStatus is deliveryStatus without regard to resends. */
+export function ownStatus(delivery) {
   const attempts = actualAttempts(delivery),
     lastAttempt = attempts.at(-1);
   const response = lastAttempt ? describeAttempt(lastAttempt, delivery.error) : "";
@@ -130,6 +201,15 @@ export function deliveryStatus(delivery) {
       "Missed",
       "Endpoint was disabled",
       "This event was not sent because the endpoint was disabled.",
+    );
+  if (delivery.status === "expired" && !lastAttempt)
+    return status(
+      "bad",
+      "Failed",
+      expiredWhileUnreachable(delivery) ? "Expired while the server was unreachable" : "Expired",
+      expiredWhileUnreachable(delivery)
+        ? "This event expired while your server could not be reached, and was never sent."
+        : "This event expired while it was waiting, and was never sent.",
     );
   if (delivery.final)
     return status(
@@ -163,35 +243,6 @@ export function deliveryStatus(delivery) {
   );
 }
 
-/**
- * currentFailure returns {since, code, responseBody} if an endpoint is failing, and otherwise
- * undefined. The server decides the state. The recent deliveries only supply the latest response.
- */
-function currentFailure(endpoint, deliveries) {
-  if (!endpoint.since) return undefined;
-  const attempts = deliveries
-    .flatMap((delivery) => [
-      ...actualAttempts(delivery)
-        .filter((attempt) => attempt.at >= endpoint.updated_at && attempt.outcome !== "throttled")
-        .map((attempt) => ({
-          at: attempt.at,
-          ok: attempt.outcome === "sent",
-          code: attemptCode(attempt, delivery.error),
-          responseBody: attempt.response,
-        })),
-      ...(isHostUnreachable(delivery) ? [{ at: delivery.accepted_at, code: "" }] : []),
-    ])
-    .sort((a, b) => a.at.localeCompare(b.at));
-
-  const failures = attempts.slice(attempts.findLastIndex((attempt) => attempt.ok) + 1);
-  const lastFailure = failures.at(-1) ?? { code: endpoint.last_response ?? "" };
-  return {
-    since: endpoint.since,
-    code: lastFailure.code,
-    responseBody: lastFailure.responseBody,
-  };
-}
-
 // For each endpoint.reason, the start of a sentence that ends with the date.
 const disabledExplanations = {
   account: "The endpoint was disabled on",
@@ -200,21 +251,44 @@ const disabledExplanations = {
   failed: "Deliveries failed for several days, so we disabled the endpoint on",
 };
 
+/** formatBoundedCount formats {count, at_least}, such as the failed events of an endpoint. */
+export const formatBoundedCount = ({ count, at_least }) =>
+  formatCount(count) + (at_least ? "+" : "");
+
+// For the values of hold_reason that a customer can understand, why events wait.
+const holdExplanations = {
+  breaker_open: "Your server could not be reached.",
+  throttled: "Your server has asked for fewer requests.",
+  retry: "Their last attempts failed.",
+  retry_budget: "Retries slow down while many attempts fail.",
+  backlog: "They are being sent in turn.",
+};
+
+/** describeWaiting says why events wait, and until when. It takes waiting from fetchHealth. */
+export function describeWaiting({ hold_reason: reason = "backlog", next_attempt_at: at }) {
+  const why = holdExplanations[reason] ?? "Delivery is delayed on our side.";
+  if (at) return `${why} Next attempt ${formatTimeUntil(at)}.`;
+  return reason === "breaker_open" ? "We have paused deliveries to your server." : why;
+}
+
 /**
  * endpointHealth returns {kind, label, summary, problem}: the CSS class and text of the status tag,
  * a note for the overview, and the content of the problem banner if the endpoint is failing or
- * disabled. deliveries are the endpoint's recent deliveries, or undefined if not loaded yet.
+ * disabled. health is the result of fetchHealth, or undefined if that is not loaded.
  */
-export function endpointHealth(endpoint, deliveries) {
-  const failure = currentFailure(endpoint, deliveries ?? []);
+export function endpointHealth(endpoint, health) {
+  const { state, since } = health ?? endpoint,
+    lastAttemptAt = health?.last_attempt?.at ?? endpoint.last_attempt_at,
+    failure = health?.last_attempt?.delivered === false ? health.last_attempt : undefined,
+    code = (failure ?? endpoint).no_response ?? failure?.code ?? endpoint.last_response ?? "";
+
   if (endpoint.state === "disabled") {
     const disabledByAccount = endpoint.reason === "account";
     const advice =
       endpoint.reason === "operator"
         ? "Contact support to have it enabled again."
         : "New events are listed below but not sent. You can resend them when you enable the endpoint.";
-    const lastResponse =
-      failure && !disabledByAccount ? ` Last response: ${describeCode(failure.code)}.` : "";
+    const lastResponse = since && !disabledByAccount ? ` Last response: ${describeCode(code)}.` : "";
     const text = `${disabledExplanations[endpoint.reason]} ${formatToMinute(endpoint.disabled_at)}.${endpoint.reason === "gone" ? "" : lastResponse}`;
     return {
       kind: disabledByAccount ? "" : "bad",
@@ -224,32 +298,28 @@ export function endpointHealth(endpoint, deliveries) {
     };
   }
 
-  if (endpoint.state === "failing") {
-    const since = formatToMinute(failure.since),
-      response = describeCode(failure.code);
+  if (state === "failing")
     return {
       kind: "bad",
       label: "Failing",
-      summary: `Since ${since}\n${response}`,
+      summary: `Since ${formatToMinute(since)}\n${describeCode(code)}`,
       problem: {
-        title: "Deliveries have been failing since " + since,
-        text: `Last attempt: ${response}.`,
-        responseBody: failure.responseBody,
+        title: "Deliveries have been failing since " + formatToMinute(since),
+        text: `Last attempt: ${describeCode(code)}.`,
+        responseBody: failure?.response,
         advice:
-          troubleshootingHint(failure.code) +
-          " We will keep retrying. After five days of failures, the endpoint is disabled.",
+          troubleshootingHint(code) +
+          (health?.waiting.count ? " We will keep retrying." : "") +
+          " After five days of failures, the endpoint is disabled.",
       },
     };
-  }
 
-  const lastDeliveredAt = (deliveries ?? [])
-    .map((delivery) => delivery.delivered_at ?? "")
-    .sort()
-    .at(-1);
-  const summary = lastDeliveredAt
-    ? "Last delivery " + formatTimeAgo(lastDeliveredAt)
-    : deliveries?.length === 0
-      ? "No events yet"
-      : "";
-  return { kind: "ok", label: "Healthy", summary };
+  // Another endpoint's failures can hold up events for the same host, without an attempt here.
+  if (["breaker_open", "throttled"].includes(health?.waiting.hold_reason))
+    return { kind: "warn", label: "Delayed", summary: describeWaiting(health.waiting) };
+  if (state === "untried" && endpoint.updated_at !== endpoint.created_at)
+    return { kind: "", label: "No deliveries yet", summary: "None since the last change" };
+  if (state === "untried") return { kind: "", label: "No deliveries yet", summary: "" };
+  if (!lastAttemptAt) return { kind: "", label: "No recent deliveries", summary: "" };
+  return { kind: "ok", label: "Healthy", summary: "Last delivery " + formatTimeAgo(lastAttemptAt) };
 }

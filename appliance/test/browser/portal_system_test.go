@@ -82,7 +82,7 @@ func (c *portalFixture) addEndpoint() {
 	c.click(`[value="customer.created"]`)
 	c.checkLayout("03-form")
 	c.click("#save")
-	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Healthy", "No events yet")
+	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "No deliveries yet", "No events yet")
 	c.waitFor(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && ` +
 		`document.activeElement.id === "endpoint-url"`)
 	c.checkLayout("04-new")
@@ -160,10 +160,11 @@ func (c *portalFixture) failDeliveryThenResend() {
 		c.t.Errorf("got webhook-id %s, want the pending event %s", id, pendingID)
 	}
 	c.triggerRefresh()
-	c.waitForText("#deliveries tr", "Delivered", "2 attempts")
+	c.waitForText("#deliveries tr:nth-child(2)", "Delivered", "2 attempts") // after the test
 	c.waitForText("#state", "Healthy")
-	c.click("#deliveries button")
+	c.click("#deliveries tr:nth-child(2) button")
 	c.click("#delivery-resend")
+	c.click("#confirm-yes")
 	if id := c.waitForRequests(4).header.Get("webhook-id"); id != pendingID {
 		c.t.Errorf("got webhook-id %s, want the resent event %s", id, pendingID)
 	}
@@ -190,7 +191,7 @@ func (c *portalFixture) disableThenEnableEndpoint() {
 		c.t.Errorf("got webhook-id %s, want the missed event %s", id, missedEventID)
 	}
 	c.runActions(browsertest.Load(chromedp.Reload())) // the API key must survive a reload
-	c.waitForText("#deliveries tr", "invoice.overdue", "resent", "Delivered")
+	c.waitForText("#deliveries tr", "invoice.overdue", "resend", "Delivered")
 	c.waitForText("#types", "invoice.*", "customer.created")
 	c.checkLayout("13-recovered")
 }
@@ -324,10 +325,11 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 		c.waitForText("#loading")
 		c.checkLayout("16-slow")
 	}()
-	c.waitForText("#endpoints", "No events yet")
+	c.waitForText("#endpoints", "No deliveries yet")
 	disconnected.Store(true)
 	c.triggerRefresh()
 	c.waitForText("#refresh-error", "Retrying automatically")
+	c.waitFor(`!document.querySelector("#endpoints li")`)
 	c.checkLayout("17-disconnected")
 	disconnected.Store(false)
 	c.waitFor(`document.getElementById("refresh-error").hidden`)
@@ -417,7 +419,7 @@ func TestPortalResendsOnlyEventsInChosenTimeRange(t *testing.T) {
 	c.waitForText("#deliveries tr", "invoice.paid", "Missed")
 	for _, period := range []struct{ until, selector, want string }{
 		{"2019-01-01T00:00", "#resend-error", "must be after its start"},
-		{"2021-01-01T00:00", "#toast", "no other events to resend"},
+		{"2021-01-01T00:00", "#toast", "no failed events to resend"},
 		{"", "#toast", "1 event resent"},
 	} {
 		if !evaluateJS[bool](t, c.ctx, `document.getElementById("resend-dialog").open`) {
@@ -499,7 +501,7 @@ func TestPortalFiltersAndFindsDeliveries(t *testing.T) {
 	c.waitForDeliveries(unlisted, paid)
 	c.setField("#filter-type", "not.in_catalog")
 	c.waitForDeliveries(unlisted)
-	c.setField("#filter-status", "failed expired")
+	c.setField("#filter-status", "failed")
 	c.waitForText("#no-deliveries", "No deliveries match")
 	c.checkEveryAppearance("20-no-matches")
 	c.setField("#filter-type", "")
@@ -516,14 +518,15 @@ func TestPortalFiltersAndFindsDeliveries(t *testing.T) {
 	c.waitForText("#delivery-dialog", webhookID, paid)
 	c.checkEveryAppearance("22-delivery")
 	c.click("#delivery-resend")
-	c.waitForText("#deliveries tr", "resent", "Delivered")
+	c.click("#confirm-yes")
+	c.waitForText("#deliveries tr", "resend", "Delivered")
 	c.waitForText("#deliveries tr:nth-child(2):last-child", "invoice.paid")
 	c.checkEveryAppearance("23-search")
 	c.setField("#filter-id", paid)
 	c.waitForDeliveries(paid)
 	private := c.node.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	for text, want := range map[string]string{
-		private: "no delivery with this ID", "test_" + paid: "test event", "../secret": "complete",
+		private: "no delivery with this ID", "../secret": "complete",
 	} {
 		c.setField("#filter-id", text)
 		c.waitForText("#no-deliveries", want)
@@ -537,7 +540,7 @@ func TestPortalShowsEventCatalog(t *testing.T) {
 	c.node.AddEndpoint("https://api.example.com/webhooks")
 	monitor := monitorPage(t, c.ctx, c.node.URL)
 	c.runActions(browsertest.Navigate(c.createLink("")))
-	c.waitForText("#endpoints", "No events yet")
+	c.waitForText("#endpoints", "No deliveries yet")
 	c.checkEveryAppearance("24-overview")
 	c.click("#catalog-link")
 	c.waitFor(`document.activeElement.id === "event-catalog-title"`)
