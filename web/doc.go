@@ -36,11 +36,19 @@
 //	static/chart.js       time series charts
 //	static/endpoints.js   failing webhook receivers, endpoints and accounts
 //	static/shortlist.js   lists that show the worst few items and count the others
-//	static/messages.js    message search and details
 //	static/table.js       tables of messages, in which an event stands for its deliveries
 //	static/outcome.js     whether a message arrived, why not, and what happens next
 //	static/content.js     message content and email preview
 //	static/causes.js      plain explanations of error messages
+//
+// These files make up the messages view:
+//
+//	static/messages.js         switching between the search and one message
+//	static/message-search.js   list of messages
+//	static/message-filters.js  form of the search
+//	static/message-page.js     loading one message, and the actions on it
+//	static/message-details.js  rendering one message
+//	static/message-resend.js   confirmation before a resend
 //
 // # Portal
 //
@@ -58,7 +66,8 @@
 //	portal/overview.js    list of endpoints
 //	portal/endpoint.js    view of one endpoint
 //	portal/form.js        adding and editing an endpoint
-//	portal/deliveries.js  list and details of deliveries
+//	portal/deliveries.js  list of deliveries
+//	portal/delivery.js    details of one delivery
 //	portal/search.js      filtering deliveries and finding them by ID
 //	portal/headers.js     custom headers in the endpoint form
 //	portal/catalog.js     event catalog

@@ -6,7 +6,6 @@ import { $, el, setAttr, setText, setVisible } from "./dom.js";
 import { pluralize } from "./format.js";
 import { alertsOfProvider, alertTitle, failureOf } from "./health.js";
 import { Latest } from "./latest.js";
-import { failedStatuses } from "./outcome.js";
 import { searchURL } from "./router.js";
 import { syncShortList } from "./shortlist.js";
 import { fetchMessages, renderMessages } from "./table.js";
@@ -204,16 +203,15 @@ function providerHealth({ name, account_settings: isOwn }, account, status) {
   return isOwn ? { kind: "", label: "No known problem" } : { kind: "ok", label: "Healthy" };
 }
 
-/** loadFailures asks for each status separately, because the stores have an index for that. */
 async function loadFailures(client, account) {
-  const list = async (status, limit) =>
-    (await client.request("GET /messages", { query: { account, status, limit } })).data;
-  const [queued, ...failed] = await Promise.all([
-    list("queued", 2 * maxFailures),
-    ...failedStatuses.map((status) => list(status, maxFailures)),
+  const list = async (outcome, limit) =>
+    (await client.request("GET /messages", { query: { account, outcome, limit } })).data;
+  const [waiting, failed] = await Promise.all([
+    list("waiting", 2 * maxFailures),
+    list("failed", maxFailures),
   ]);
   const isFailing = (message) => message.attempts || outageReasons.includes(message.hold_reason),
-    failures = [...queued.filter(isFailing), ...failed.flat()];
+    failures = [...waiting.filter(isFailing), ...failed];
   failures.sort((a, b) => b.id.localeCompare(a.id));
   return () => renderMessages("account-failure-rows", failures.slice(0, maxFailures));
 }

@@ -152,7 +152,7 @@ function renderChannelRow(row, channel, deliveries, tag) {
     describeFailureRate(hour),
     hour.failed &&
       (isCallbacks
-        ? { ...queryForFailed("webhook", deliveries), callbacks: true }
+        ? { ...queryForFailed("webhook", deliveries), callbacks: "only" }
         : queryForFailed(channel.name, deliveries)),
   );
   setCountCell(

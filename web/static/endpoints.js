@@ -3,6 +3,7 @@
 // endpoints get only a one-line summary with an expandable list, because a few are always failing.
 import { renderIfChanged } from "../portal/components.js";
 import { explainCause } from "./causes.js";
+import { markBound } from "./deliveries.js";
 import { $, el, setAttr, setText } from "./dom.js";
 import { formatCount, formatDateTime, pluralize } from "./format.js";
 import { Latest } from "./latest.js";
@@ -22,6 +23,7 @@ export class EndpointsPanel {
   }
 
   render(status) {
+    this.isCluster = status.raft.members?.length > 1;
     const webhooks = status.webhooks ?? {},
       unhealthyCount = (webhooks.failing ?? 0) + (webhooks.disabled ?? 0);
     setAttr(
@@ -129,13 +131,11 @@ export class EndpointsPanel {
         setText(plain, cause.plain);
         setText(technical, cause.technical);
 
+        // The count is this node's. No filter selects exactly a host's URLs, or a provider.
+        const count = pluralize(receiver.messages ?? 0, "queued message", "queued messages"),
+          isPartial = this.isCluster || !receiver.endpoint;
         setAttr(link, "href", "messages?" + messageQueryFor(receiver));
-        setText(
-          link,
-          receiver.messages
-            ? pluralize(receiver.messages, "queued message", "queued messages")
-            : "View messages",
-        );
+        setText(link, receiver.messages ? markBound(count, isPartial) : "View messages");
 
         setAttr(button, "aria-label", "Retry now: " + receiver.host);
         // A disabled endpoint has no queued messages to retry.
@@ -157,7 +157,7 @@ const messageQueryFor = (receiver) =>
     receiver.endpoint
       ? {
           endpoint: receiver.endpoint,
-          ...(receiver.messages > 0 && { status: "queued", callbacks: true }),
+          ...(receiver.messages > 0 && { outcome: "waiting", callbacks: true }),
         }
       : receiver.provider
         ? { account: receiver.account, status: "queued" }

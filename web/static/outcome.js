@@ -2,10 +2,11 @@
 // portal's, so that support and the customer read the same.
 import {
   actualAttempts,
-  deliveryStatus,
   describeAttempt,
   formatToMinute,
   formatToSecond,
+  ownStatus,
+  resendNotes,
 } from "../portal/status.js";
 import { explainCause, explainTrailingCause } from "./causes.js";
 import { formatCount, formatDuration, pluralize, sumValues } from "./format.js";
@@ -22,25 +23,51 @@ export const channelLabels = {
 export const channelNoun = ({ channel }) =>
   channel === "email" ? channel : (channelLabels[channel] ?? channel);
 
-export const failedStatuses = ["failed", "undelivered", "rejected", "suppressed", "expired"];
+const failedStatuses = ["failed", "undelivered", "rejected", "suppressed", "expired"];
 export const hasFailed = ({ status }) => failedStatuses.includes(status);
 export const isPending = ({ status }) =>
   ["accepted", "scheduled", "queued", "sending"].includes(status);
 export const isEvent = (message) => Boolean(message.type) && !message.to;
-export const isErased = ({ status, account }) => status === "stored" && !account;
+export const isErased = (message) => message.status === "stored" && !message.account;
 
 const isUnusedFallback = ({ fallback_of, status, attempts }) =>
   Boolean(fallback_of) && ["scheduled", "canceled"].includes(status) && !attempts;
 
 /** hasWorkingFallback reports whether a message's fallback has succeeded, or still may. */
-export const hasWorkingFallback = ({ fallback_message: fallback }) =>
-  Boolean(fallback) && !hasFailed(fallback) && fallback.status !== "canceled";
+export const hasWorkingFallback = (message) =>
+  [message.fallback_message ?? []].flat().some((f) => !hasFailed(f) && f.status !== "canceled");
 
-/** unsuccessfulParts returns what failed or was canceled: the message, or an event's deliveries. */
-export const unsuccessfulParts = (message) =>
-  (message.deliveries ?? [message])
-    .filter((part) => hasFailed(part) || part.status === "canceled")
-    .map((part) => ({ to: part.endpoint, ...part }));
+const hasSucceeded = ({ status }) => ["sent", "delivered", "read"].includes(status);
+
+/** missedRecipients returns those whom an email has not reached, if it has reached others. */
+export const missedRecipients = (message) =>
+  hasSucceeded(message) ? (message.left_out ?? []).filter((r) => !hasSucceeded(r)) : [];
+
+/** failedDeliveries returns those of an event that have not arrived, and are not being resent. */
+const failedDeliveries = ({ deliveries = [] }) =>
+  deliveries
+    .filter((d) => hasFailed(d) && (d.resend?.outcome ?? "failed") === "failed")
+    .map((d) => ({ to: d.endpoint, ...d }));
+
+/** suppressedAddressOf returns the address that an error with the code suppressed is about. */
+export const suppressedAddressOf = (error) =>
+  error?.message?.match(/^(.+) is on the .*suppression list/)?.[1];
+
+/** explainError returns an error's message, in plainer words where the page has some. */
+function explainError(error, { lifted }) {
+  if (lifted?.includes(suppressedAddressOf(error)))
+    return `${suppressedAddressOf(error)} was on the suppression list then, and has since been removed`;
+
+  const hold = holdReasonLabels[error?.message?.match(/last hold_reason was (\w+)/)?.[1]];
+  return hold ? "It expired while it was waiting for " + hold : (error?.message ?? error?.code);
+}
+
+// For each value of resend_refusal, the next step.
+const resendRefusals = {
+  account_deleted: "It cannot be resent, because its account has been deleted.",
+  endpoint_deleted: "It cannot be resent, because its endpoint has been deleted.",
+  endpoint_disabled: "It can be resent once the endpoint is enabled.",
+};
 
 const hasAttempt = (message, outcome) => message.attempts?.some((a) => a.outcome === outcome);
 const isSimulatedAttempt = (attempt) => attempt?.channel_code === "test";
@@ -134,9 +161,9 @@ function labelOf(message, portalLabel) {
 }
 
 function describeNextStep(message, label) {
+  if (message.resend_refusal) return resendRefusals[message.resend_refusal];
   if (label === "Sent") return "Its delivery has not been confirmed, and no failure was reported.";
   if (label === "Expired") return "It has expired, and will not be retried.";
-  if (endedWithEndpointDisabled(message)) return "It can be resent once the endpoint is enabled.";
   if (!isPending(message)) return answers[label] ? "" : "It will not be retried automatically.";
   if (message.status === "sending") return "It is being sent now.";
   if (label === "Scheduled" && message.hold_reason === "scheduled")
@@ -165,14 +192,15 @@ function explainAttempt(attempt, { channel, error }, cause) {
 
 /** explain returns the receiver's last word on a message, and the sentences that explain it. */
 function explain(message, attempt, label) {
-  const { code, message: error = code, channel_code: channelCode } = message.error ?? {},
+  const channelCode = message.error?.channel_code,
+    error = explainError(message.error, message),
     plain = explainAttempt(attempt, message, `${attempt?.cause} ${channelCode}`),
     suffix = channelCode ? ` (${channelCode})` : "";
 
   if (label === "Bounced")
     return ["The email bounced" + suffix, plain || error?.replace("The email bounced. ", "")];
   if (label === "Suppressed")
-    return [suppressionReasonLabels[error?.match(/list \((\w+)/)?.[1]] ?? error, error];
+    return [suppressionReasonLabels[message.error?.message?.match(/list \((\w+)/)?.[1]] ?? error, error];
   if (label === "Missed")
     return attempt
       ? [describeResponse(attempt, message), plain, "The endpoint was then disabled"]
@@ -195,7 +223,8 @@ function explain(message, attempt, label) {
 /**
  * outcomeOf returns the class and text of a message's tag (kind, label), two notes for a table
  * (response, detail), and the content of the banner on its page (answer, reason, quote, next).
- * message.resends, which the API does not have, may hold the copies that the page has found.
+ * resendID is the copy to link to, and isResent means that no other copy is needed.
+ * message.lifted, which the API does not have, may list the addresses that are no longer suppressed.
  */
 export function outcomeOf(message) {
   if (isErased(message))
@@ -206,9 +235,10 @@ export function outcomeOf(message) {
       reason: "Its recipient, content and outcome are no longer known.",
     };
   if (isUnusedFallback(message) && !message.maybe_sent) return outcomeOfUnusedFallback(message);
-  if (isSimulated(message) && !message.no_endpoint_matched) return outcomeOfSimulation(message);
+  if (isSimulated(message) && !message.no_endpoint_matched)
+    return { ...outcomeOfSimulation(message), resendID: message.resend?.id };
   const hasDeliveries = isEvent(message) && message.status === "stored";
-  return withResends(hasDeliveries ? outcomeOfEvent(message) : outcomeOfPair(message), message);
+  return hasDeliveries ? outcomeOfEvent(message) : withResends(outcomeOfPair(message), message);
 }
 
 const outcomeOfUnusedFallback = (message) =>
@@ -272,48 +302,57 @@ function outcomeOfSimulation(message) {
   };
 }
 
-/** withResends sets isResent if every failure has a copy that has succeeded or still may. */
+/** withResends tells a message's outcome together with that of its copies. */
 function withResends(outcome, message) {
-  const isSuccessful = (copy) => outcomeOf(copy).kind === "ok";
-  const copies = unsuccessfulParts(message).map(({ to }) => {
-    const own = message.resends?.filter((copy) => copy.to === to);
-    return own?.find(isSuccessful) ?? own?.find(isPending);
-  });
-  if (!copies.some(Boolean)) return outcome;
-  if (!copies.every(Boolean))
-    return { ...outcome, next: sentences("Some deliveries were already resent", outcome.next) };
+  const missed = missedRecipients(message),
+    resends = missed.length ? missed.map((recipient) => recipient.resend) : [message.resend],
+    latest = resends.find((resend) => resend?.outcome === "pending") ?? resends.find(Boolean),
+    isResent = resends.every((resend) => resend && resend.outcome !== "failed");
 
-  const copy = copies.find(isPending) ?? copies[0],
-    { counts = {}, partial } = message.delivery_summary ?? {},
-    isOpen = partial || counts.retrying || counts.pending || counts.erased,
-    subject = copies.length === 1 ? "the copy" : isPending(copy) ? "a copy" : "every copy",
-    result = isPending(copy) ? "is on its way" : copy.status === "sent" ? "was sent" : "arrived";
+  if (message.original_arrived && !isResent)
+    return {
+      ...outcome,
+      kind: "",
+      isResent: true,
+      detail: "The original arrived",
+      answer: "This copy did not arrive, but the original had",
+    };
+  if (outcome.kind === "ok" || !isResent) {
+    const resend = message.resend ?? latest;
+    if (!resend) return outcome;
+    const note = resendNotes[resend.outcome];
+    return { ...outcome, resendID: resend.id, detail: note, next: sentences(note, outcome.next) };
+  }
+
+  const isOnItsWay = latest.outcome === "pending",
+    success = message.channel === "webhook" ? "arrived" : "was sent",
+    result = isOnItsWay ? "is on its way" : success;
   return {
     ...outcome,
-    isResent: true,
-    bannerKind: isOpen || isPending(copy) ? "warn" : "ok",
-    detail: "Resent later",
-    answer: `This ${nounOf(message)} was resent, and ${subject} ${result}`,
-    reason: sentences(
-      "It was resent on " + formatToSecond(copy.accepted_at),
-      outcome.response && "The original ended with: " + outcome.response,
-    ),
+    kind: isOnItsWay ? "warn" : "ok",
+    label: isOnItsWay ? "Resending" : "Resent",
+    isResent,
+    resendID: latest.id,
+    detail: "The copy " + result,
+    answer: `This message was resent${missed.length ? " to those who missed it" : ""}, and the copy ${result}`,
+    reason: missed.length
+      ? outcome.reason
+      : sentences(outcome.response && "The original ended with: " + outcome.response),
     quote: "",
-    next: isOpen
-      ? "Other deliveries are not known to have arrived."
-      : "There is no need to resend it again.",
+    next: "There is no need to resend it again.",
   };
 }
 
 function outcomeOfMessage(message) {
-  const portal = deliveryStatus({ ...message, maybe_sent: false, final: !isPending(message) }),
+  const portal = ownStatus({ ...message, maybe_sent: false, final: !isPending(message) }),
     label = labelOf(message, portal.label),
     [kind, answer] = answers[label] ?? ["bad", "This message did not arrive"];
 
   const attempt = message.attempts?.findLast(isBounced) ?? actualAttempts(message).at(-1),
     [response, ...explanations] = explain(message, attempt, label),
     isOfAttempt = attempt && response === describeResponse(attempt, message),
-    hold = !(attempt && portal.detail) && holdReasonLabels[message.hold_reason];
+    hold = !(attempt && portal.detail) && holdReasonLabels[message.hold_reason],
+    detail = label === "Expired" && !attempt ? "" : portal.detail; // would repeat the response
 
   const mayHaveArrived =
     message.maybe_sent ||
@@ -325,13 +364,13 @@ function outcomeOfMessage(message) {
     kind,
     label,
     response: response ?? portal.response,
-    detail: mayHaveArrived ? "May have arrived" : hold ? "Waiting for " + hold : portal.detail,
+    detail: mayHaveArrived ? "May have arrived" : hold ? "Waiting for " + hold : detail,
     answer: mayHaveArrived ? "This message may have arrived" : answer,
     reason: sentences(
       label !== "Sent" && (isOfAttempt ? "Last attempt: " + response : response),
       ...explanations,
       ...(message.left_out ?? []).map(
-        (r) => `${r.address ?? "A recipient"} (${r.status}): ${r.error.message ?? r.error.code}`,
+        (r) => `${r.address ?? "A recipient"} (${r.status}): ${explainError(r.error, message)}`,
       ),
     ),
     quote: attempt && kind !== "ok" ? quoteOf(attempt) : "",
@@ -369,6 +408,7 @@ function outcomeOfEvent(event) {
     outcome = outcomeOf(worst);
   return {
     ...outcome,
+    resendID: total === 1 ? outcome.resendID : undefined,
     kind: partial && name === "delivered" ? "" : summaryKinds[name],
     label: total === 1 && !partial ? outcome.label : `${share(counts[name])} ${name}`,
     answer:
@@ -379,7 +419,7 @@ function outcomeOfEvent(event) {
       counts.failed
         ? "A failed delivery is not retried automatically. To resend it, open it below"
         : outcome.next,
-      unsuccessfulParts(event).some(endedWithEndpointDisabled) &&
+      failedDeliveries(event).some(endedWithEndpointDisabled) &&
         "A disabled endpoint must be enabled first",
     ),
   };
@@ -427,9 +467,16 @@ function attemptEntries(message) {
   });
 }
 
+// A timeline tells only of the message itself.
+const withoutOtherMessages = {
+  fallback_message: undefined,
+  resend: undefined,
+  original_arrived: false,
+};
+
 /** timelineEntries returns the past and upcoming steps of a message, for renderTimeline. */
 export function timelineEntries(message) {
-  const { kind, label } = outcomeOf({ ...message, fallback_message: undefined }),
+  const { kind, label } = outcomeOf({ ...message, ...withoutOtherMessages }),
     isRetryDue = isPending(message) && message.next_attempt_at !== message.scheduled_at;
   const results = [
     ...attemptEntries(message),

@@ -3,22 +3,15 @@ import { renderIfChanged, renderTag } from "../portal/components.js";
 import { formatToSecond } from "../portal/status.js";
 import { $, el, setAttr, setText, syncList } from "./dom.js";
 import { formatCount, sumValues } from "./format.js";
-import {
-  channelLabels,
-  channelNoun,
-  fallbackInUse,
-  isEvent,
-  outcomeOf,
-  unsuccessfulParts,
-} from "./outcome.js";
-import { accountLink, messageLink } from "./router.js";
+import { channelLabels, channelNoun, fallbackInUse, isEvent, outcomeOf } from "./outcome.js";
+import { accountLink, messageLink, messageURL, viewLink } from "./router.js";
 
 export function describeChannel(message) {
   if (message.callback) return "Callback";
   return isEvent(message) ? "Event" : (channelLabels[message.channel] ?? message.channel);
 }
 
-/** titleOf names a message. The server withholds the title of one that may hold a login code. */
+/** titleOf names a message. Only an admin gets the subject of an email. */
 export const titleOf = (message) =>
   message.title ?? message.type ?? describeChannel(message) + " message";
 
@@ -66,7 +59,11 @@ export function renderMessages(id, messages) {
       setText(row.querySelector(".recipient"), recipientOf(message));
       renderTag(row.querySelector(".tag"), outcome);
       setText(row.querySelector(".response"), outcome.response);
-      setText(row.querySelector(".response + small"), outcome.detail);
+      renderIfChanged(row.querySelector(".response + small"), [outcome.detail, outcome.resendID], () => [
+        outcome.resendID
+          ? viewLink(messageURL(outcome.resendID), outcome.detail || "Resent")
+          : (outcome.detail ?? ""),
+      ]);
     },
   );
 }
@@ -79,7 +76,8 @@ function createRow(message) {
       describeChannel(message) + (fallback ? ", else " + channelNoun(fallback) : ""),
       message.priority === "critical" && "critical",
       message.fallback_of && "fallback",
-      message.resend_of && "resent",
+      message.resend_of && "resend",
+      message.test_event && "test",
       message.client_ref !== rowTitleOf(message) && message.client_ref,
     ],
     onclick = ({ target }) => !target.closest("a") && getSelection().isCollapsed && link.click();
@@ -104,7 +102,8 @@ export function foldFallbacks(messages) {
 
 const maxRequestsPerPage = 5;
 // These filters can match a delivery without its event.
-const deliveryFilters = ["status", "to", "endpoint", "host", "contains"];
+const statusFilters = ["status", "outcome", "failed_after"];
+const deliveryFilters = [...statusFilters, "to", "endpoint", "host", "contains"];
 
 /**
  * fetchMessages returns {data, cursor}: up to count rows, and where any further ones start. An event
@@ -153,8 +152,9 @@ const timeOfID = (id, offsetMs = 0) =>
 export async function searchMessages(admin, query, count, signal) {
   const fetchPage = (filters) => fetchMessages(admin, filters, count, signal),
     { client_ref, contains, ...filters } = Object.fromEntries(query),
-    { status, host, channel = "webhook", ...shared } = filters;
-  if (!(client_ref || contains) || !(status || host) || channel !== "webhook")
+    { status, outcome, failed_after, host, channel = "webhook", ...shared } = filters,
+    isByDelivery = status || outcome || failed_after || host;
+  if (!(client_ref || contains) || !isByDelivery || channel !== "webhook")
     return fetchPage(query);
 
   const reference = client_ref ? { client_ref } : { contains },
@@ -177,26 +177,4 @@ export async function searchMessages(admin, query, count, signal) {
     data: ids.slice(0, count).map((id) => byID.get(id)),
     cursor: ids.length > count ? ids[count - 1] : cursor,
   };
-}
-
-const maxClockSkewMs = 3600_000; // between the nodes that accept a message and its copy
-
-/** fetchResends returns the latest copies of a message or its deliveries, if any failed. */
-export async function fetchResends(admin, message) {
-  const parts = unsuccessfulParts(message),
-    original = message.resend_of ?? message.event ?? message.id;
-  if (parts.length === 0) return [];
-
-  // webhook_id has no index, so the other filters limit the search.
-  const query = {
-    account: message.account,
-    webhook_id: original,
-    accepted_after: timeOfID(original, -maxClockSkewMs),
-    ...(parts.length === 1 && parts[0].to && { to: parts[0].to }),
-    limit: 100,
-  };
-  const { data } = await admin.request("GET /messages", { query });
-  return data.filter(
-    (m) => m.resend_of === original && !isEvent(m) && ![m.id, m.event].includes(message.id),
-  );
 }

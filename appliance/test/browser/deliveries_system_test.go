@@ -141,7 +141,7 @@ func TestCallbacksHaveTheirOwnRow(t *testing.T) {
 	waitForText(t, ctx, "#deliveries tr:last-child", "callbacks", "40", "not in the totals")
 	const links = `[...document.querySelectorAll("#deliveries a[href*='channel=webhook']")]`
 	waitFor(t, ctx, links+`.map((a) => new URL(a.href).searchParams.get("callbacks")).join() ===
-		"false,true,true"`) // failed webhooks, waiting webhooks, failed callbacks
+		"false,true,only"`) // failed webhooks, waiting webhooks, failed callbacks
 }
 
 func TestAccountsViewShowsUsageAndSearches(t *testing.T) {

@@ -56,7 +56,7 @@ func TestFailedWebhookIsFoundByItsReference(t *testing.T) {
 	waitFor(t, ctx, `document.getElementById("message-resend").hidden`)
 	checkPage("event")
 	runActions(t, ctx, chromedp.Click("#event-deliveries td:first-child a"))
-	waitForText(t, ctx, "#message-resend", "Resend")
+	waitForText(t, ctx, "#message-status", "once the endpoint is enabled")
 	waitForText(t, ctx, "#message-title", "build.passed to 127.0.0.1:")
 
 	open("/messages?client_ref=build-7")
@@ -100,7 +100,7 @@ func TestFailedWebhookIsFoundByItsReference(t *testing.T) {
 	if err := n.Admin.EnableEndpoint(t.Context(), gone); err != nil {
 		t.Fatal(err)
 	}
-	waitForText(t, ctx, "#account-endpoints li", "Healthy") // the page refreshes itself
+	waitForText(t, ctx, "#account-endpoints li", "Failing") // the page refreshes itself
 }
 
 func TestMessagePageAnswersFirst(t *testing.T) {
@@ -127,6 +127,8 @@ func TestMessagePageAnswersFirst(t *testing.T) {
 			{"address": "bob@example.org", "error": jsonObject{"code": "bounce"}}}},
 			"warn", "not reached all.*bob@example.org"},
 		{jsonObject{"status": "expired", "maybe_sent": true}, "bad", "may have arrived"},
+		{jsonObject{"status": "expired", "error": jsonObject{"message": "its last hold_reason was breaker_open"}},
+			"bad", "expired while it was waiting for the server"},
 		{jsonObject{"status": "stored", "type": "a.b", "to": nil, "delivery_summary": jsonObject{
 			"counts": jsonObject{"delivered": 50}, "partial": true,
 			"worst": jsonObject{"status": "delivered"}}}, "", `50 of 50\+`},
@@ -172,7 +174,7 @@ func TestResendShowsOnTheFailedEventAndDelivery(t *testing.T) {
 
 	runActions(t, ctx, openEvent)
 	waitForText(t, ctx, "#message-status.ok", "event was resent, and the copy arrived")
-	waitForText(t, ctx, "#event-deliveries", "Resent later")
+	waitForText(t, ctx, "#event-deliveries", "Resent", "The copy arrived")
 	checkDesktopAndPhoneLayout(t, ctx, "resent-event")
 	runActions(t, ctx, openDelivery)
 	waitForText(t, ctx, "#message-status.ok", "message was resent, and the copy arrived")
@@ -222,7 +224,7 @@ func TestVerdicts(t *testing.T) {
 				deliveries, delivery_summary: { counts, worst: deliveries[0] }, ...fields }),
 			verdict(m) {
 				const o = module.outcomeOf(m);
-				return [o.bannerKind ?? o.kind, o.label, o.response, o.detail, o.answer, o.reason,
+				return [o.kind, o.label, o.response, o.detail, o.answer, o.reason,
 					o.next, ...module.timelineEntries(m).map((e) => [e.title, e.detail])].join(";");
 			},
 		});
@@ -239,15 +241,10 @@ func TestVerdicts(t *testing.T) {
 		{"test event", `newEvent({delivered: 1}, [arrived], {test: true})`,
 			"^;.*event was simulated"},
 		{"test callback", `{...arrived, test: true, callback: true}`, "^ok;Delivered;200 OK"},
-		{"copy arrived", `{...gone, resends: [gone, arrived]}`, "^ok;Failed.*the copy arrived"},
-		{"copy pending", `{...gone, resends: [message("queued")]}`, "^warn.*on its way"},
-		{"copy failed", `{...gone, resends: [gone]}`, "^bad.*did not arrive"},
-		{"one of two resent",
-			`newEvent({failed: 2}, [gone, {...gone, to: "ep_b"}], {resends: [arrived]})`,
-			"^bad.*already resent"},
-		{"resent, another pending",
-			`newEvent({failed: 1, pending: 1}, [gone], {resends: [arrived]})`,
-			"^warn.*Other deliveries"},
+		{"copy arrived", `{...gone, resend: {outcome: "arrived"}}`, "^ok;Resent.*the copy arrived"},
+		{"copy pending", `{...gone, resend: {outcome: "pending"}}`, "^warn.*on its way"},
+		{"copy failed", `{...gone, resend: {outcome: "failed"}}`, "^bad.*A resend failed.*did not arrive"},
+		{"original arrived", `{...gone, original_arrived: true}`, "^;Failed.*but the original had"},
 		{"erased", `{status: "stored", channel: "email"}`, "^;Erased"},
 		{"erased delivery", `newEvent({erased: 1, delivered: 1}, [{status: "stored"}, arrived])`,
 			"^;1 of 2 erased"},
@@ -257,10 +254,10 @@ func TestVerdicts(t *testing.T) {
 			left_out: [{status: "queued", error: {code: "x"}}]})`, "^warn;Partly sent.*be retried"},
 		{"no response", `message("queued", {attempts: [attempt("unknown"), attempt("throttled")]})`,
 			"^warn;Retrying.*message may have arrived"},
-		{"disabled after 502", `message("failed", {error: {code: "endpoint_disabled"},
+		{"disabled after 502", `message("failed", {error: {code: "endpoint_disabled"}, resend_refusal: "endpoint_disabled",
 			attempts: [attempt("temporary_failure", "502"), attempt("permanent_failure")]})`,
 			"^bad;Missed;502.*Last attempt: 502.*once the endpoint is enabled"},
-		{"delivery after 410", `gone`, "once the endpoint is enabled"},
+		{"delivery after 410", `{...gone, resend_refusal: "endpoint_disabled"}`, "once the endpoint is enabled"},
 		{"event after 410", `newEvent({failed: 1}, [gone])`, "must be enabled first"},
 		{"scheduled", `message("scheduled", {scheduled_at: at, hold_reason: "scheduled"})`,
 			"will be sent on"},

@@ -68,6 +68,7 @@ func TestCountsLinkToTheMessagesThatTheyCount(t *testing.T) {
 
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/"))
 	logInWithRole(t, ctx, n, admin.RoleViewer)
+	var linked [][2]string // the URL and the count of each link
 	checkLink := func(selector, count string, want url.Values) {
 		t.Helper()
 		waitForExactText(t, ctx, selector, count)
@@ -77,6 +78,7 @@ func TestCountsLinkToTheMessagesThatTheyCount(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		linked = append(linked, [2]string{link.String(), count})
 		got := link.Query()
 		// The hour moves on in whole minutes, which it may do at any moment.
 		start, err := time.Parse(time.RFC3339, got.Get("failed_after"))
@@ -97,4 +99,9 @@ func TestCountsLinkToTheMessagesThatTheyCount(t *testing.T) {
 	openView(t, ctx, "accounts")
 	checkLink(`#accounts [data-label="Waiting now"] a`, "1",
 		url.Values{"account": {"acme"}, "outcome": {"waiting"}, "callbacks": {"true"}})
+
+	for _, link := range linked {
+		runActions(t, ctx, browsertest.Navigate(link[0]))
+		waitForText(t, ctx, "#results-note", link[1]+" shown")
+	}
 }

@@ -44,14 +44,14 @@ func TestSupportAnswersWhetherACustomerGotTheirMessage(t *testing.T) {
 	}
 	checkPage := func(name string) {
 		checkDesktopAndPhoneLayout(t, ctx, "support-"+name)
-		waitFor(t, ctx, `!/Z493817|Show content|as curl|Accounts|unsuccessful/
+		waitFor(t, ctx, `!/Z493817|Your appointment|Show content|as curl|Accounts|unsuccessful/
 			.test(document.body.innerText)`)
 	}
 
 	token := createToken(t, n, admin.RoleSupport)
 	runActions(t, ctx, emulateScreen(1280, 900, "light"), browsertest.Navigate(n.OpsURL+"/messages"))
 	enterToken(t, ctx, token)
-	waitForText(t, ctx, "#results", "appointment_reminder", "Your appointment",
+	waitForText(t, ctx, "#results", "appointment_reminder",
 		"customer199@example.org\nEmail · critical")
 	checkPage("list")
 	runActions(t, ctx, emulateScreen(390, 844, "light"))
