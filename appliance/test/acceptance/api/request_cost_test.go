@@ -61,7 +61,7 @@ func TestEveryRequestHasBoundedCost(t *testing.T) {
 			r.pathValues = map[string]string{"account": account, "id": messageID,
 				"message": messageID, "address": "ann@example.org"}
 			if strings.Contains(r.name, "/endpoints/") {
-				id, _ := n.AddEndpoint(receiver.URL + "/" + account)
+				id := addEndpointToAttack(n, r.name, receiver.URL, account)
 				r.pathValues["id"], r.pathValues["endpoint"] = id, id
 			}
 			r.attack(t)
@@ -95,6 +95,22 @@ func TestEveryRequestHasBoundedCost(t *testing.T) {
 		}
 		t.Logf("sent %d requests to %d routes", requestCount, routeCount)
 	})
+}
+
+// addEndpointToAttack returns the ID of a new endpoint. For the routes that retry, its host is
+// unreachable, because they would otherwise get 429 after a few requests.
+func addEndpointToAttack(n *appliancetest.Node, route, receiverURL, name string) string {
+	if route != "POST /v1/endpoints/{id}/retry" && route != "POST /v1/endpoints/{id}/enable" {
+		id, _ := n.AddEndpoint(receiverURL + "/" + name)
+		return id
+	}
+
+	id, _ := n.AddEndpoint("http://127.0.0.1:9/" + name)
+	for range 10 {
+		acceptance.SubmitWebhook(n, id, nil)
+	}
+	time.Sleep(5 * time.Second)
+	return id
 }
 
 var validMessages = []string{
