@@ -35,6 +35,7 @@ var clientMethods = map[string]string{
 
 	"resendMessage": "", "resendToEndpoint": "", "getEndpointDelivery": "", "listEventTypes": "",
 	"importSuppressions": "", "usage": "", "getLimits": "", "rotateKey": "",
+	"getEndpointHealth": "", "retryEndpoint": "",
 }
 
 // The clients set the query parameters of these operations themselves.

@@ -229,8 +229,9 @@ func checkResendFromPage(
 	p.AwaitCondition(`location.search === "?client_ref=order-7"`)
 	p.AwaitCondition(
 		`document.querySelectorAll("#results tr").length === 3 && !document.getElementById("results-resend").hidden`)
+	p.AwaitCondition(`document.getElementById("results-resend").textContent === "Resend 1 unsuccessful message"`)
 	p.ClickAndConfirm("#results-resend")
-	p.AwaitToast("Resent 1 message. 1 had already been resent, or sent on another channel.")
+	p.AwaitToast("Resent 1 message.")
 	appliancetest.Eventually(t, time.Minute, "the receiver has the other message", func() bool {
 		return len(webhookReceiver.AcceptedBodies("/down")) == 2
 	})
